@@ -325,6 +325,7 @@ class RaftdResultBackend(ResultBackend):
     def _store(self, message_key: str, result: Any, ttl: int) -> None:
         client = shared_client(self.url)
         store = ResultStore(client, self.namespace)
-        call = partial(store.set, message_key, self.encoder.encode(result), check_ttl(ttl / 1000))
-        with _convert_errors():
-            persist(client, call, is_valid_put=True)
+        value = self.encoder.encode(result)
+        with _convert_errors(), record_errors():
+            ttl_s = check_ttl(float(ttl) / 1000)  # Dramatiq's Redis backend also accepts text
+            persist(client, partial(store.set, message_key, value, ttl_s))

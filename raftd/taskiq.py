@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Coroutine
 from contextlib import suppress
 from functools import partial
+from math import inf
+from time import monotonic
 from typing import Any
 from uuid import uuid4
 
@@ -38,6 +40,7 @@ from raftd.client.brokers.attempts import (
     report_unpublished,
     set_attempt,
 )
+from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.store import AsyncResultStore
 from raftd.client.brokers.support import SILENCE_LIMIT_S, TASK_TTR_S, check_ttl
 
@@ -49,15 +52,26 @@ _JOB_LABELS = {"delay": float, "priority": int, "group": str, "time_limit": floa
 _HEADER_PREFIX = "header_"
 #: A process id and an event loop.
 _ClientKey = tuple[int, asyncio.AbstractEventLoop]
-#: Running calls of `_Attempt._finish`. The event loop keeps only weak references to its tasks.
+#: Running calls that finish a job. The event loop keeps only weak references to its tasks.
 _finishing: set[asyncio.Task[None]] = set()
+#: The unit in seconds to which Taskiq rounds the execution time of a task.
+_TIME_UNIT_S = 0.01
+_early_ack_warning = EarlyAckWarning("use the acknowledgement type when_saved")
+
+
+def _finish_later(call: Coroutine[Any, Any, None]) -> None:
+    task = asyncio.create_task(call)
+    _finishing.add(task)
+    task.add_done_callback(_finishing.discard)
 
 
 class _Attempt(TaskAttempt):
     """One execution of a task, including its middleware."""
 
-    def __init__(self, job: AsyncJob) -> None:
+    def __init__(self, client: AsyncClient, job: AsyncJob) -> None:
         super().__init__()
+        self._client = client
+        self._acknowledged_s = inf
         self._job = job
         self._runner: asyncio.Task[Any] | None = None
         #: The id of the task, once its function has returned or raised an exception.
@@ -77,7 +91,16 @@ class _Attempt(TaskAttempt):
         """Delete the job, unless the task could not publish a message."""
         if self._runner is not None:
             self._runner.remove_done_callback(self._runner_ended)
+        self._acknowledged_s = monotonic()
         await self._finish(None)
+
+    def check_acknowledgement(self, duration_s: float) -> None:
+        """Warn if the job was deleted before a function that has just ended after `duration_s`.
+
+        Taskiq does not tell a broker when it acknowledges tasks.
+        """
+        if 0 < duration_s <= monotonic() - self._acknowledged_s + _TIME_UNIT_S / 2:
+            _early_ack_warning.check(self._client, self._job.tube)
 
     def _runner_ended(self, runner: asyncio.Task[Any]) -> None:
         """Finish the job of a task that has ended without an acknowledgement."""
@@ -85,11 +108,11 @@ class _Attempt(TaskAttempt):
             return  # the worker is stopping, which releases the job
         if (exception := runner.exception()) is not None:
             log.error("job %d failed outside of its task", self._job.id, exc_info=exception)
+        elif self.ended_id is None:  # Taskiq 0.12 does not acknowledge a message that it skips
+            _finish_later(self._job.bury("the task is unknown, or the message invalid", wait=False))
         # Otherwise, the task has succeeded and may still be acknowledged manually.
         if (exception := exception or self.exception) is not None:
-            task = asyncio.create_task(self._finish(exception))
-            _finishing.add(task)
-            task.add_done_callback(_finishing.discard)
+            _finish_later(self._finish(exception))
 
     async def _finish(self, exception: BaseException | None) -> None:
         self.can_repeat = False
@@ -135,7 +158,10 @@ class _Outcome(TaskiqMiddleware):
             attempt.ended_id, attempt.exception = message.task_id, exception
 
     def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
-        if (attempt := _find_attempt()) is not None and attempt.ended_id is None:
+        if (attempt := _find_attempt()) is None:
+            return
+        attempt.check_acknowledgement(result.execution_time)
+        if attempt.ended_id is None:
             attempt.ended_id = message.task_id
             attempt.error = None  # the function has handled the error
 
@@ -222,7 +248,7 @@ class RaftdBroker(AsyncBroker):
             self.add_middlewares(_Outcome())  # after a task, Taskiq calls the last middleware first
         client = await self._clients.get()
         async for job in client.jobs(self._tube, prefetch=self._prefetch, auto_start=False):
-            attempt = _Attempt(job)
+            attempt = _Attempt(client, job)
             yield _Message(data=job.body, ack=attempt.acknowledge, attempt=attempt)
 
 
@@ -288,4 +314,4 @@ class RaftdResultBackend(AsyncResultBackend):
         client = await self._clients.get()
         store = AsyncResultStore(client, self._namespace)
         call = partial(store.set, key, text.encode(), self._ttl_s)
-        await persist_async(client, call, is_valid_put=True)
+        await persist_async(client, call)

@@ -60,6 +60,8 @@ USED = [
         ),
     ),
     ("raftd.celery.backend", "celery.backends.base:KeyValueStoreBackend", ("_set_with_state",)),
+    ("raftd.celery.pools", "celery.concurrency.asynpool:AsynPool", ("_cache",)),
+    ("raftd.celery.pools", "billiard.pool:ApplyResult", ("_write_to",)),
     ("raftd.dramatiq", "dramatiq.results:ResultBackend", ("_store",)),
     ("raftd.cli.testing.sim_runner", "concurrent.futures:ProcessPoolExecutor", ("_processes",)),
 ]

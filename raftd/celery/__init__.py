@@ -8,6 +8,7 @@ import the signal handlers, and each works without the other.
 Read the files in this order:
 
 1. `signals.py`: keeps a task's job if a message or result of the task was not stored.
-2. `backend.py`: stores results in a `ResultStore`, and sends the callbacks of chords.
-3. `chords.py`: records the finished members of a chord.
+2. `pools.py`: makes sure that the worker acknowledges each task that has run.
+3. `backend.py`: stores results in a `ResultStore`, and sends the callbacks of chords.
+4. `chords.py`: records the finished members of a chord.
 """

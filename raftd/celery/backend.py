@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from math import inf
 from typing import Any, TypeVar
@@ -17,12 +18,12 @@ from kombu.utils.encoding import ensure_bytes
 
 from raftd.celery import signals  # noqa: F401 - marks the puts of tasks as follow-ups
 from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState
-from raftd.client import Client
-from raftd.client.brokers.attempts import persist
+from raftd.client import Client, RaftdError, Refused
+from raftd.client.brokers.attempts import TaskAttempt, current_attempt, persist
 from raftd.client.brokers.bounded import bound_outside_worker
 from raftd.client.brokers.store import ResultStore
-from raftd.client.brokers.support import shared_client
-from raftd.client.errors import CONNECTION_ERRORS
+from raftd.client.brokers.support import celery_worker_created, check_ttl, shared_client
+from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS, describe_error
 from raftd.client.url_parameters import without_secrets
 
 log = logging.getLogger("raftd.celery")
@@ -35,6 +36,36 @@ Meta = dict[str, Any]
 _MIN_CHORD_S = 7 * 86_400
 #: A namespace is part of a tube name. With a semicolon, it could match the grants of another one.
 _NAMESPACE = re.compile(r"[A-Za-z0-9_.-]{1,100}")
+
+
+class _WorkerAttempt(TaskAttempt):
+    """The report of a failed or revoked task that a worker makes outside of the task."""
+
+    def waits_after(self, error: RaftdError) -> bool:
+        """Wait for the cluster until a cold shutdown. Waiting for room would stop the worker."""
+        from celery.worker import state  # only workers need this large package
+
+        is_waiting = super().waits_after(error) and not isinstance(error, NO_ROOM_ERRORS)
+        return is_waiting and not state.should_terminate
+
+
+@contextmanager
+def _report_for_worker(task_id: str) -> Iterator[None]:
+    """In a worker and outside of a task, let the block outlast an outage, and log its exception.
+
+    After an exception, Celery would not acknowledge the task. It can also restart its consumer,
+    which releases the jobs of all running tasks.
+    """
+    if not celery_worker_created.is_set() or current_attempt.get() is not None:
+        yield
+        return
+    previous = current_attempt.set(_WorkerAttempt())
+    try:
+        yield
+    except Exception:
+        log.exception("could not report the end of task %s", task_id)
+    finally:
+        current_attempt.reset(previous)
 
 
 class RaftdBackend(KeyValueStoreBackend):
@@ -72,18 +103,47 @@ class RaftdBackend(KeyValueStoreBackend):
     def _values(self) -> ResultStore:
         return ResultStore(self._client, self._namespace)
 
-    def _read(self, call: Callable[[], T]) -> T:
+    def _persist(self, call: Callable[[], T]) -> T:
         """Return the result of `call`. A task waits for the cluster."""
         return persist(self._client, call)
 
-    def _write(self, call: Callable[[], T]) -> T:
-        """Return the result of `call`. A task also waits while the nodes are draining."""
-        return persist(self._client, call, is_valid_put=True)
+    def prepare_expires(self, value: Any, type: Any = None) -> Any:
+        """Return a time to live in seconds. As with Redis, the setting can be a number as text."""
+        found = super().prepare_expires(value)
+        try:
+            ttl_s = None if found is None else float(found)
+            check_ttl(ttl_s or None)
+        except (TypeError, ValueError, Refused):
+            raise exceptions.ImproperlyConfigured(
+                f"invalid expiration time {found!r} for results: must be a non-negative number of "
+                "seconds, or a timedelta"
+            ) from None
+        return super().prepare_expires(ttl_s, type)
+
+    # -- failures -----------------------------------------------------------------------------
+
+    def mark_as_failure(self, task_id: str, *args: Any, **options: Any) -> None:
+        with _report_for_worker(task_id):
+            super().mark_as_failure(task_id, *args, **options)
+
+    def mark_as_revoked(self, task_id: str, *args: Any, **options: Any) -> None:
+        with _report_for_worker(task_id):
+            super().mark_as_revoked(task_id, *args, **options)
+
+    def store_result(self, task_id: str, *args: Any, **options: Any) -> Any:
+        try:
+            return super().store_result(task_id, *args, **options)
+        except RaftdError as error:
+            if not isinstance(current_attempt.get(), _WorkerAttempt):
+                raise
+            # The task's chord and errbacks must still learn of the failure.
+            log.error("could not store the state of task %s: %s", task_id, describe_error(error))
+            return None
 
     # -- values -------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        return self._read(partial(self._values.get, key.decode()))
+        return self._persist(partial(self._values.get, key.decode()))
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in keys]
@@ -96,10 +156,10 @@ class RaftdBackend(KeyValueStoreBackend):
         ttl_s = self.expires if own is None else self.prepare_expires(own)
         # Readers would take the eviction of an unfinished task's state for that of its result.
         store = partial(self._values.set, is_pinned=state not in states.READY_STATES)
-        self._write(partial(store, key.decode(), ensure_bytes(value), ttl_s or None))
+        self._persist(partial(store, key.decode(), ensure_bytes(value), ttl_s or None))
 
     def delete(self, key: bytes) -> None:
-        self._read(partial(self._values.delete, key.decode()))
+        self._persist(partial(self._values.delete, key.decode()))
 
     # -- waiting ------------------------------------------------------------------------------
 
@@ -163,17 +223,17 @@ class RaftdBackend(KeyValueStoreBackend):
         task = self.app.current_worker_task
         # A redelivered task sends the same chord again, which must not repeat the callback.
         if not (task and (task.request.delivery_info or {}).get("redelivered")):
-            self._read(self._chord(group_id).restart)
+            self._persist(self._chord(group_id).restart)
         # Other types are lazy, and must not be evaluated here.
         if type(results) in (list, tuple) and any(isinstance(r, GroupResult) for r in results):
             header = self.encode(self.app.GroupResult(group_id, results).as_tuple())
-            self._write(partial(self._chord(group_id).set_header, ensure_bytes(header)))
+            self._persist(partial(self._chord(group_id).set_header, ensure_bytes(header)))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._write(partial(self._chord(group_id).set_size, chord_size))
+        self._persist(partial(self._chord(group_id).set_size, chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._write(partial(self._chord(chord_id).extend, result.id))
+        self._persist(partial(self._chord(chord_id).extend, result.id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
         if not request.group or not request.id:
@@ -184,10 +244,10 @@ class RaftdBackend(KeyValueStoreBackend):
         )
         member = f"{request.id} {request.group_index}"  # a header can repeat a frozen signature
         finish = partial(chord.finish, member, ensure_bytes(own), state == states.SUCCESS)
-        if (completion := self._write(finish)) is None:
+        if (completion := self._persist(finish)) is None:
             return
         callback = maybe_signature(request.chord, app=self.app)
-        header = self._read(chord.get_header)
+        header = self._persist(chord.get_header)
         try:
             outcomes = completion.outcomes
             results = self._unpack(outcomes) if header is None else self._join(header, outcomes)
@@ -199,7 +259,7 @@ class RaftdBackend(KeyValueStoreBackend):
             except Exception as error:  # for example, the results cannot be serialized
                 self._fail(request.group, callback, error, "Callback error")
                 return  # the member's job is buried. A kick sends the callback again.
-        self._write(chord.end)
+        self._persist(chord.end)
 
     def _unpack(self, outcomes: list[bytes]) -> list[Any]:
         """Return the results in the order of the header. Raises ChordError if a member failed."""

@@ -25,6 +25,7 @@ from raftd.client.brokers.attempts import (
     persist,
     report_unpublished,
 )
+from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
     celery_worker_created,
@@ -33,6 +34,8 @@ from raftd.client.brokers.support import (
     fail_job,
 )
 from raftd.client.calls.jobs import is_follow_up
+
+_early_ack_warning = EarlyAckWarning("set task_acks_late")
 
 
 class _JobKey(NamedTuple):
@@ -45,6 +48,10 @@ class _JobKey(NamedTuple):
 def _find_job(request: Any) -> _JobKey | None:
     """Return the job of a task, or None if the task is eager or uses another broker."""
     return (request.get("properties") or {}).get("raftd_job")
+
+
+def _is_raftd(transport: object) -> bool:
+    return getattr(transport, "driver_type", None) == "raftd"
 
 
 def _has_successors(request: Any) -> bool:
@@ -75,11 +82,15 @@ def _worker_started(sender: Any, **options: Any) -> None:
     event_exchanges.add(sender.app.conf.event_exchange)
     celery_worker_created.set()  # with another broker, this module is imported after `worker_init`
     celery_worker_started.set()
+    if _is_raftd(sender.connection.transport):
+        from raftd.celery.pools import correct_pool  # only workers need Celery's pools
+
+        correct_pool(sender)
 
 
 def _task_received(sender: Any, request: Any, **options: Any) -> None:
     channel = request.message.channel
-    if getattr(getattr(channel, "connection", None), "driver_type", None) != "raftd":
+    if not _is_raftd(getattr(channel, "connection", None)):
         return
     # Report the pool size, so that prefetched tasks incur no failed attempt in a crash.
     has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order
@@ -89,6 +100,8 @@ def _task_received(sender: Any, request: Any, **options: Any) -> None:
     request.on_timeout = partial(_time_limit_exceeded, ref(request))
     if (held := channel.find_job(request.message.delivery_tag)) and held.time_limit:
         request.on_accepted = partial(_task_accepted, ref(request), held)
+    if held and not request.task.acks_late:
+        _early_ack_warning.check(channel.connection.raftd, held.tube)
 
 
 def _task_accepted(find_request: Callable[[], Any], job: Job, *arguments: Any) -> None:

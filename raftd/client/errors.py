@@ -49,6 +49,10 @@ class OverQuota(Refused):
 NO_ROOM_ERRORS = (TubeFull, OverQuota)
 
 
+class Draining(Refused):
+    """All known nodes are draining, and reject new jobs. Try again later."""
+
+
 class NotAuthorized(Refused):
     """Authentication failed, or the user lacks permission."""
 

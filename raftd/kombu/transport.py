@@ -126,19 +126,20 @@ class Transport(virtual.Transport):
         with suppress(OSError):  # the buffer is full, or the connection is closed
             self._wakeup_writer.send(b"x")
 
-    def _deliver_arrived(self) -> bool:
-        """Deliver all received messages. Return whether there were any."""
+    def _deliver_next(self) -> bool:
+        """Deliver the next received message of each channel. Return whether there was one."""
         self.check_process()
-        has_delivered = False
         # sum() calls every channel. any() would stop at the first one with a message.
-        while sum(channel.deliver_next() for channel in [*self.channels]):
-            has_delivered = True
-        return has_delivered
+        return sum(channel.deliver_next() for channel in [*self.channels]) > 0
 
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
-        """Wait for messages and deliver them. Raises socket.timeout."""
+        """Wait for a message and deliver it. Raises socket.timeout.
+
+        A worker notices a request to stop only between these calls, so a backlog must not extend
+        the call.
+        """
         until_s = None if timeout is None else monotonic() + timeout
-        while not self._deliver_arrived():
+        while not self._deliver_next():
             self._wakeup_reader.settimeout(
                 None if until_s is None else max(0.001, until_s - monotonic())
             )
@@ -151,7 +152,8 @@ class Transport(virtual.Transport):
     def _readable(self) -> None:
         with suppress(BlockingIOError):
             self._wakeup_reader.recv(4096, socket.MSG_DONTWAIT)
-        self._deliver_arrived()
+        while self._deliver_next():
+            pass
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         return uri if include_password else without_secrets(uri)

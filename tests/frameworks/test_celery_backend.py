@@ -13,10 +13,11 @@ celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raf
 from celery.app.task import Context  # noqa: E402
 
 from raftd.celery.chords import ChordState  # noqa: E402
-from raftd.client import ResultGone  # noqa: E402
+from raftd.client import Refused, ResultGone  # noqa: E402
+from raftd.client.brokers.attempts import TaskAttempt, current_attempt  # noqa: E402
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
 from raftd.testing.local_cluster import wait_for  # noqa: E402
-from tests.client.harness import record_puts  # noqa: E402
+from tests.client.harness import record_puts, reject_operations  # noqa: E402
 from tests.frameworks.harness import evict_values  # noqa: E402
 
 WAIT_S = 20
@@ -252,3 +253,36 @@ def test_invalid_namespace_is_rejected(app, namespace):
     app.conf.result_backend_transport_options = {"namespace": namespace}
     with pytest.raises(celery.exceptions.ImproperlyConfigured, match="invalid namespace"):
         _ = app.backend
+
+
+def test_expiration_time_can_be_text(app, monkeypatch):
+    app.conf.result_expires = "3600"
+    puts = record_puts(monkeypatch)
+    app.backend.mark_as_done("text", 1)
+    assert [put.ttl_ms for put in puts] == [3_600_000]
+
+
+@pytest.mark.parametrize("expires", ["an hour", -1, "nan", [1]])
+def test_invalid_expiration_time_is_rejected(app, expires):
+    app.conf.result_expires = expires
+    with pytest.raises(celery.exceptions.ImproperlyConfigured, match="invalid expiration time"):
+        _ = app.backend
+
+
+def test_task_does_not_repeat_a_rejected_put(app, monkeypatch):
+    replies = iter([Refused("invalid request")])
+    reject_operations(monkeypatch, lambda operation: next(replies, None))
+    previous = current_attempt.set(TaskAttempt())
+    try:
+        with pytest.raises(Refused, match="invalid request"):
+            app.backend.mark_as_done("rejected", 1)
+    finally:
+        current_attempt.reset(previous)
+
+
+def test_worker_calls_errbacks_if_it_cannot_store_a_failure(app, monkeypatch, caplog):
+    monkeypatch.setattr(celery_worker_created, "is_set", lambda: True)
+    request = Context(id="large", errbacks=[app.signature("errback")], delivery_info={})
+    app.backend.mark_as_failure("large", KeyError("x" * 1_100_000), request=request)
+    assert [request.task for request in take_requests(app)] == ["errback"]
+    assert "could not store the state of task large: TooLarge" in caplog.text

@@ -260,3 +260,17 @@ def test_message_is_buried_if_its_result_is_too_large(broker, backend, worker, r
     dramatiq.actor(work, broker=broker, queue_name="large-result").send()
     broker.join("large-result", timeout=WAIT_MS)
     assert "TooLarge" in raftd.peek_next("large-result", "buried").error
+
+
+def test_result_ttl_can_be_text(broker, backend, worker):
+    options = {"actor_name": "text", "queue_name": "text-ttl", "result_ttl": "600000"}
+    message = dramatiq.actor(lambda: 1, broker=broker, **options).send()
+    broker.join("text-ttl", timeout=WAIT_MS)
+    assert backend.get_result(message) == 1
+
+
+def test_message_is_buried_if_its_result_ttl_is_invalid(broker, backend, worker, raftd):
+    options = {"actor_name": "invalid", "queue_name": "invalid-ttl", "result_ttl": -1}
+    dramatiq.actor(lambda: 1, broker=broker, **options).send()
+    broker.join("invalid-ttl", timeout=WAIT_MS)
+    assert "invalid result_ttl" in raftd.peek_next("invalid-ttl", "buried").error

@@ -251,12 +251,30 @@ def test_released_message_is_marked_as_redelivered(connection):
             assert channel.basic_get("released").delivery_info["redelivered"] is expected
 
 
-def test_eta_delays_the_job(connection, raftd):
-    eta = datetime.now(UTC) + timedelta(seconds=60)
+@pytest.mark.parametrize("zone", [UTC, None])
+def test_eta_delays_the_job(connection, raftd, zone):
+    eta = datetime.now(UTC).replace(tzinfo=zone) + timedelta(seconds=60)
     connection.Producer().publish("a", routing_key="eta", headers={"eta": eta.isoformat()})
     assert 55 < raftd.peek_next("eta", "delayed").remaining <= 60
     assert connection.default_channel.queue_purge("eta") == 1
     assert raftd.stats("eta") is None
+
+
+def test_backlog_does_not_extend_a_wait_for_events(connection):
+    """Otherwise, a worker whose pool blocks would ignore SIGTERM until its queue is empty."""
+    received = []
+
+    def consume(message):
+        received.append(message.ack())
+        connection.Producer().publish("a", routing_key="endless")
+        connection.transport.raftd.flush()
+        assert len(received) < 20
+
+    for _ in range(3):
+        connection.Producer().publish("a", routing_key="endless")
+    with connection.Consumer([kombu.Queue("endless")], on_message=consume):
+        connection.drain_events(timeout=20)
+    assert len(received) == 1
 
 
 def test_only_messages_without_a_task_expire(connection, raftd):

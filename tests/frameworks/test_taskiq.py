@@ -14,6 +14,7 @@ from taskiq import SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware, Taski
 from taskiq.api import run_receiver_task
 from taskiq.depends.progress_tracker import ProgressTracker
 from taskiq.exceptions import ResultGetError, SendTaskError
+from taskiq.receiver import Receiver
 
 from raftd.taskiq import RaftdBroker, RaftdResultBackend
 from raftd.testing.local_cluster import LocalCluster, wait_for
@@ -260,3 +261,41 @@ def test_task_is_buried_if_its_result_is_too_large(node_url, raftd):
 
     job = run_worker(broker, [work], lambda: raftd.peek_next("taskiq-large", "buried"))
     assert "TooLarge" in job.error
+
+
+async def run_next_task(broker):
+    messages = broker.listen()
+    await asyncio.create_task(Receiver(broker, max_async_tasks=1).callback(await anext(messages)))
+
+
+def test_unknown_task_does_not_stay_reserved(node_url, raftd):
+    broker = RaftdBroker(node_url, tube="taskiq-unknown")
+    id = raftd.put("taskiq-unknown", "not a task")
+
+    async def run():
+        async with broker:
+            await run_next_task(broker)
+            await asyncio.to_thread(raftd.wait, id, 10)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("ack_type", ["when_received", "when_saved"])
+def test_worker_warns_if_an_early_acknowledgement_defeats_a_limit(
+    node_url, raftd, caplog, ack_type
+):
+    broker = RaftdBroker(node_url, tube=ack_type)
+    raftd.set_policy(ack_type, {"concurrency": 1})
+
+    @broker.task(ack_type=ack_type)
+    async def work():
+        await asyncio.sleep(0.02)
+
+    async def run():
+        async with broker:
+            await work.kiq()
+            await run_next_task(broker)
+            await (await broker._clients.get()).policy(ack_type)  # follows the worker's read
+
+    asyncio.run(run())
+    assert ("(concurrency) does not apply" in caplog.text) == (ack_type == "when_received")

@@ -26,10 +26,10 @@ from raftd.client.drivers.base import Driver
 from raftd.client.errors import (
     CONNECTION_ERRORS,
     NO_ROOM_ERRORS,
+    Draining,
     KeyReused,
     NotFound,
     RaftdError,
-    Refused,
     describe_error,
 )
 from raftd.client.retry import Retry
@@ -54,6 +54,10 @@ class TaskAttempt:
     can_repeat: bool = True
     #: The reason why a message was not stored.
     error: BaseException | None = None
+
+    def waits_after(self, error: RaftdError) -> bool:
+        """Return whether a request is repeated after `error`."""
+        return is_temporary(error)
 
 
 #: The attempt that is running in this thread or asyncio task.
@@ -80,7 +84,7 @@ def mark_broker_puts() -> AbstractContextManager[None]:
 
 def is_temporary(error: BaseException) -> bool:
     """Return whether a task should run again after this publish error, rather than be buried."""
-    return isinstance(error, (*NO_ROOM_ERRORS, *CONNECTION_ERRORS))
+    return isinstance(error, (*NO_ROOM_ERRORS, *CONNECTION_ERRORS, Draining))
 
 
 def report_unpublished(id: int, error: BaseException) -> str:
@@ -104,18 +108,15 @@ def record_errors() -> Iterator[None]:
 class _Backoff:
     """The delays between the tries of one publish."""
 
-    def __init__(self, client: Driver, is_valid_put: bool) -> None:
+    def __init__(self, client: Driver) -> None:
         self._client = client
-        self._is_valid_put = is_valid_put
         self._failures = 0
         self._room_until_s = inf
 
     def wait_s(self, error: RaftdError) -> float:
         """Return the delay before the next try. Raises `error` if there is no next try."""
         attempt = current_attempt.get()
-        # A valid put is rejected without a specific error only if nodes are draining or upgrading.
-        can_clear = is_temporary(error) or (self._is_valid_put and type(error) is Refused)
-        if attempt is None or not can_clear or self._client.core.is_closed:
+        if attempt is None or not attempt.waits_after(error) or self._client.core.is_closed:
             raise error
         if isinstance(error, NO_ROOM_ERRORS) and attempt.can_repeat:
             now_s = time.monotonic()
@@ -128,21 +129,12 @@ class _Backoff:
         return _RETRY.wait_s(self._failures, SystemRandom())
 
 
-def _is_valid_put(tube: str, body: bytes, options: dict[str, Any]) -> bool:
-    defaults: dict[str, Any] = {"delay": 0, "run_at": None, "ttl": None}
-    try:
-        job_calls.put(tube, [body], **(defaults | options))
-    except Refused:
-        return False
-    return True
-
-
-def persist(client: Driver, call: Callable[[], T], is_valid_put: bool = False) -> T:
+def persist(client: Driver, call: Callable[[], T]) -> T:
     """Return the result of an idempotent `call` that uses `client`.
 
     In a task, repeat the call after temporary errors, and record any other error.
     """
-    backoff = _Backoff(client, is_valid_put)
+    backoff = _Backoff(client)
     with record_errors(), mark_broker_puts():
         while True:
             try:
@@ -151,11 +143,9 @@ def persist(client: Driver, call: Callable[[], T], is_valid_put: bool = False) -
                 time.sleep(backoff.wait_s(error))
 
 
-async def persist_async(
-    client: Driver, call: Callable[[], Awaitable[T]], is_valid_put: bool = False
-) -> T:
+async def persist_async(client: Driver, call: Callable[[], Awaitable[T]]) -> T:
     """Return the result of an idempotent `call`. See `persist`."""
-    backoff = _Backoff(client, is_valid_put)
+    backoff = _Backoff(client)
     with record_errors(), mark_broker_puts():
         while True:
             try:
@@ -172,10 +162,9 @@ def publish(client: Client, tube: str, body: bytes, **options: Any) -> None:
         with suppress(KeyReused, NotFound):
             client.put(tube, body, **options)
 
-    persist(client, put, current_attempt.get() is not None and _is_valid_put(tube, body, options))
+    persist(client, put)
 
 
 async def publish_async(client: AsyncClient, tube: str, body: bytes, **options: Any) -> None:
     """Put a message. See `publish`."""
-    is_valid_put = current_attempt.get() is not None and _is_valid_put(tube, body, options)
-    await persist_async(client, partial(client.put, tube, body, **options), is_valid_put)
+    await persist_async(client, partial(client.put, tube, body, **options))

@@ -43,10 +43,7 @@ def to_priority(level: int | None) -> int:
 
 
 def check_ttl(ttl_s: float | None) -> float | None:
-    """Return the time to live of a result. Raises Refused if it is invalid.
-
-    A task cannot distinguish the rejection of a put from that by a draining node, and would wait.
-    """
+    """Return the time to live of a result. Raises Refused if it is invalid."""
     arguments.positive_milliseconds("result_ttl", ttl_s)
     return ttl_s
 

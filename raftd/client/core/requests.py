@@ -26,6 +26,7 @@ from raftd.client.core.nodes import Nodes, Target
 from raftd.client.core.waits import PendingWaits
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import (
+    Draining,
     NotAuthorized,
     OutcomeUnknown,
     OverQuota,
@@ -299,7 +300,7 @@ class Requests(ABC):
                 return False
         self._drain_rejection = None
         for pending in self._remove_unsent(lambda pending: pending.tried is not None):
-            pending.done(Refused(rejection.text))
+            pending.done(Draining(rejection.text))
         return False
 
     def _fail_unsent_requests(self, error: RaftdError) -> None:

@@ -10,8 +10,9 @@ from random import Random
 
 import pytest
 
-from raftd.client import PolicyDocument, Refused
+from raftd.client import PolicyDocument
 from raftd.client.core.core import Core
+from raftd.client.errors import Draining
 from raftd.client.retry import Retry
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -91,7 +92,7 @@ def test_put_fails_only_while_all_nodes_are_draining():
     world = World()
     world.drain(1, 2, 3)
     for error in world.call(new_put(0), new_put(1)):
-        assert (type(error), str(error)) == (Refused, DRAINING.text)
+        assert (type(error), str(error)) == (Draining, DRAINING.text)
     world.drain(*{1, 2, 3} - {world.node % 3 + 1})
     world.call(new_put(2))
     assert world.bodies == [2]
@@ -105,7 +106,7 @@ def test_session_outlasts_the_search_among_unreachable_nodes(monkeypatch):
     world.call(new_put(0), operations.Reserve(["t"]))
     world.drain(world.node)
     world.silent = {1, 2, 3} - {world.node}
-    assert [type(error) for error in world.call(new_put(1))] == [Refused]
+    assert [type(error) for error in world.call(new_put(1))] == [Draining]
     assert world.core.session == 1
     assert len(world.core.reservations) == 1
 

@@ -1,0 +1,48 @@
+"""A Celery application whose settings are in $WORKER_SETTINGS, for the tests of its pools."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from pathlib import Path
+
+from celery import Celery, signals
+
+from raftd.client.brokers import attempts
+from raftd.client.drivers.base import Driver
+from raftd.client.drivers.thread import ThreadDriver
+
+app = Celery(broker=os.environ["RAFTD_URL"], **json.loads(os.environ["WORKER_SETTINGS"]))
+
+attempts.ROOM_TIMEOUT_S = app.conf.get("room_timeout_s", attempts.ROOM_TIMEOUT_S)
+if timeout_s := app.conf.get("client_timeout_s"):
+    for driver in (Driver, ThreadDriver):
+        driver.__init__.__kwdefaults__["timeout"] = timeout_s
+
+
+@app.task(name="work")
+def work(name, is_blocked=False):
+    """Record the start of the task. If it is blocked, run until the file `name` exists."""
+    Path("pid").write_text(str(os.getpid()))
+    with open("started", "a") as file:
+        file.write(f"{name}\n")
+    while is_blocked and not Path(name).exists():
+        time.sleep(0.01)
+
+
+@app.task(name="fail", ignore_result=True)
+def fail():
+    raise ValueError
+
+
+@signals.worker_ready.connect
+def worker_started(sender, **options):
+    """Create the file `stopping` as soon as the worker has stopped consuming."""
+    stop = sender.pool.stop
+
+    def stop_pool():
+        Path("stopping").touch()
+        stop()
+
+    sender.pool.stop = stop_pool

@@ -1,0 +1,168 @@
+"""Test that the pools of Celery's worker finish each task exactly once."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from raftd.client import Client
+from raftd.client.brokers.support import shared_client
+from raftd.testing.local_cluster import LocalCluster, wait_for
+from tests.client.harness import url
+from tests.frameworks.harness import kill
+
+celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+
+pytestmark = pytest.mark.load
+
+WAIT_S = 60
+
+
+class Worker:
+    """A node, a worker, and an application that sends tasks."""
+
+    def __init__(self, directory, stack):
+        self.directory, self.stack = directory, stack
+        self.cluster = stack.enter_context(LocalCluster(directory, 1, session_timeout_ms=60_000))
+        self.url = url(self.cluster)
+        self.queue = stack.enter_context(Client(self.url))
+        self.app = stack.enter_context(
+            celery.Celery(broker=self.url, backend=self.url, set_as_current=False)
+        )
+        self.cluster.leader()
+        stack.enter_context(shared_client(self.url))  # the client of the application
+
+    def start(self, *options, **settings):
+        self.process = subprocess.Popen(
+            [
+                *(sys.executable, "-m", "celery", "-A", "tests.frameworks.pool_tasks", "worker"),
+                *("--without-mingle", "--loglevel=info", "--concurrency=1", *options),
+            ],
+            cwd=self.directory,
+            env=os.environ | {"RAFTD_URL": self.url, "WORKER_SETTINGS": json.dumps(settings)},
+            stdout=self.stack.enter_context((self.directory / "worker.log").open("w")),
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+        self.stack.callback(kill, self.process)
+
+    def send(self, *arguments, **options):
+        return self.app.send_task("work", arguments, **options)
+
+    def read(self, name):
+        path = self.directory / name
+        return path.read_text() if path.exists() else ""
+
+    def wait_for_text(self, name, text, count=1):
+        wait_for(lambda: self.read(name).count(text) >= count, WAIT_S, f"{text!r} in {name}")
+
+    def count_jobs(self):
+        stats = self.queue.stats("celery")
+        return stats.ready + stats.reserved + stats.delayed if stats else 0
+
+    def terminate(self):
+        self.process.terminate()
+        wait_for((self.directory / "stopping").exists, WAIT_S, "the shutdown")
+
+
+@pytest.fixture
+def worker(tmp_path):
+    with ExitStack() as stack:
+        yield Worker(tmp_path, stack)
+
+
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_shutdown_acknowledges_a_task_that_its_process_has_not_accepted_yet(worker, acks_late):
+    worker.start(task_acks_late=acks_late)
+    worker.send("first")
+    worker.wait_for_text("worker.log", "succeeded")
+    wait_for(lambda: not worker.count_jobs(), WAIT_S)
+    pid = int(worker.read("pid"))
+    os.kill(pid, signal.SIGSTOP)
+    worker.send("second")
+    worker.wait_for_text("worker.log", "received", 2)
+    for _ in range(2):  # each reply takes an iteration of the loop that sends the task
+        assert worker.app.control.ping(timeout=WAIT_S, limit=1)
+    worker.terminate()
+    os.kill(pid, signal.SIGCONT)
+    assert worker.process.wait(WAIT_S) == 0
+    assert (worker.read("started").split(), worker.count_jobs()) == (["first", "second"], 0)
+
+
+def test_shutdown_acknowledges_the_last_task_of_a_thread(worker):
+    worker.start("--pool=threads", task_acks_late=True)
+    worker.send("last", True)
+    worker.wait_for_text("started", "last")
+    worker.terminate()
+    (worker.directory / "last").touch()
+    assert worker.process.wait(WAIT_S) == 0
+    assert worker.count_jobs() == 0
+
+
+def test_task_that_expires_during_an_outage_does_not_repeat_other_tasks(worker):
+    settings = {"result_backend": worker.url, "task_acks_late": True, "client_timeout_s": 1}
+    worker.start("--concurrency=2", "--without-heartbeat", **settings)
+    for name in ("long", "short"):
+        worker.send(name, True, ignore_result=True)
+        worker.wait_for_text("started", name)
+    expires = datetime.now(UTC) + timedelta(seconds=2)
+    expired = worker.send("expired", expires=expires)
+    worker.wait_for_text("worker.log", "received", 3)
+    worker.cluster.kill(1)
+    wait_for(lambda: datetime.now(UTC) > expires)
+    (worker.directory / "short").touch()
+    worker.wait_for_text("worker.log", "waiting to publish")
+    worker.cluster.start(1)
+    with pytest.raises(celery.exceptions.TaskRevokedError):
+        expired.get(WAIT_S)
+    (worker.directory / "long").touch()
+    wait_for(lambda: not worker.count_jobs(), WAIT_S)
+    assert worker.read("started").split() == ["long", "short"]
+
+
+@pytest.mark.parametrize("pool", ["threads", "gevent", "solo"])
+def test_worker_continues_if_it_cannot_report_a_failure(worker, pool):
+    """The first task cannot store its result, and the second cannot send its errback."""
+    if pool == "gevent":
+        pytest.importorskip("gevent", reason="requires gevent: pip install gevent")
+    worker.queue.set_policy("results;celery", {"max_bytes": 1})
+    worker.queue.set_policy("celery", {"backoff": [600]})
+    settings = {"task_acks_late": True, "worker_prefetch_multiplier": 1}
+    worker.start(f"--pool={pool}", result_backend=worker.url, room_timeout_s=0, **settings)
+    worker.send("unstored")
+    worker.app.send_task("fail", link_error=worker.app.signature("a", queue="too-long" * 100))
+    worker.send("last", ignore_result=True)
+    worker.wait_for_text("started", "last")
+    stats = worker.queue.stats("celery")
+    assert (stats.delayed, stats.buried, worker.process.poll()) == (1, 1, None)
+
+
+def test_worker_without_a_backend_continues_if_it_cannot_send_an_errback(worker):
+    worker.start("--pool=solo")
+    worker.app.send_task("fail", link_error=worker.app.signature("a", queue="too-long" * 100))
+    worker.send("last")
+    worker.wait_for_text("started", "last")
+
+
+def test_worker_warns_once_if_early_acknowledgements_defeat_a_policy(worker):
+    policies = {
+        "ordered": {"ordered": True},
+        "concurrency": {"concurrency": 2},
+        "group_concurrency": {"group_concurrency": 2},
+        "max_attempts": {"max_attempts": 2},
+    }
+    worker.queue.set_policies(policies)
+    worker.start("--pool=solo", f"--queues={','.join(policies)}")
+    for tube in [*policies] * 2:
+        worker.send("task", queue=tube)
+    worker.wait_for_text("started", "task", 8)
+    worker.wait_for_text("worker.log", "set task_acks_late", 3)
+    log = worker.read("worker.log")
+    assert [log.count(f"tube {tube} ({tube})") for tube in policies] == [1, 1, 1, 0]
