@@ -161,13 +161,8 @@ def started_during_fault(request, workers):
 
 
 @pytest.mark.parametrize("tube", WORKERS)
-def test_publishes_outlast_a_fault(started_during_fault, tube, request):
-    started, expected = started_during_fault[tube], count_expected(STEPS)
-    if request.node.callspec.params["started_during_fault"] == "outage":
-        # A worker that reconnects late has lost its session, so its running tasks run again.
-        assert expected <= started <= expected + expected
-    else:
-        assert started == expected
+def test_publishes_outlast_a_fault(started_during_fault, tube):
+    assert started_during_fault[tube] == count_expected(STEPS)
 
 
 @pytest.fixture(scope="module")

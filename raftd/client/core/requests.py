@@ -147,6 +147,7 @@ class Requests(ABC):
         #: Random token that identifies the session.
         self.token = random.randbytes(SESSION_TOKEN_BYTES)
         self._session = 0
+        self._unanswered_hellos = 0  # a node without a quorum can apply them much later
         self._applied_id = 0  # id of the last applied operation, from the node's hello
         self._max_job_bytes = MAX_JOB_BYTES_CEILING  # from the node's hello
         self._level = FEATURE_LEVEL  # from the node's hello
@@ -209,6 +210,7 @@ class Requests(ABC):
         hello = w.SessionHello(
             self._cluster, self.token, self._name, *credentials, FEATURE_LEVEL, self.silence_ms
         )
+        self._unanswered_hellos += 1
         self._link.connected(now_s, hello)
 
     def lost(self, now_s: float, reason: str) -> None:
@@ -268,8 +270,7 @@ class Requests(ABC):
         elif (read := self._reads.pop(id, None)) is not None:
             read.done(_convert_rejection(reply))
         elif isinstance(reply, r.TakenOver):
-            self._link.problem = "another client has taken over the session"
-            self.token = self._random.randbytes(SESSION_TOKEN_BYTES)
+            self._session_taken_over()
             return False
         elif id == 0 and isinstance(reply, w.Failed):
             self._link.problem = reply.text
@@ -283,6 +284,14 @@ class Requests(ABC):
         pending.was_sent = pending.is_repeated
         later = (index for index, other in enumerate(self._unsent) if other.order > pending.order)
         self._unsent.insert(next(later, len(self._unsent)), pending)
+
+    def _session_taken_over(self) -> None:
+        """Leave the session to another client, unless an earlier hello may be the cause."""
+        self._link.problem = "another connection has taken over the session"
+        if self._unanswered_hellos > 0:
+            self._unanswered_hellos -= 1
+        else:
+            self.token = self._random.randbytes(SESSION_TOKEN_BYTES)
 
     def _decide_to_move(self, now_s: float) -> bool:
         """Return True to leave a draining node. Fail the rejected puts if no other node is left."""
@@ -319,6 +328,7 @@ class Requests(ABC):
         elif self._session:
             calls = self._session_ended()
         self._session = hello.session
+        self._unanswered_hellos -= 1
         self._applied_id = hello.last_id
         self._max_job_bytes = hello.max_job_size
         self._level = hello.level
