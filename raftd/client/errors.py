@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import builtins
+
 from raftd.errors import RaftdError as RaftdError  # the base class of all errors
 
 
@@ -94,14 +96,23 @@ def version_conflict(name: str, version: int) -> Conflict:
     return Conflict(f"version conflict: {name} {state}; review the current state and try again")
 
 
+def is_built_in_error(name: str) -> bool:
+    """Return whether `name` is the name of a built-in exception class."""
+    found = getattr(builtins, name, None)
+    return isinstance(found, type) and issubclass(found, BaseException)
+
+
 def describe_error(error: BaseException | str) -> str:
-    """Return an error's message, escaping characters that cannot be encoded."""
+    """Return an error's message, escaping characters that cannot be encoded.
+
+    A class that could be mistaken for a built-in class is named with its module.
+    """
+    kind = type(error)
+    name = kind.__name__
+    if kind.__module__ != "builtins" and is_built_in_error(name):
+        name = f"{kind.__module__}.{kind.__qualname__}"
     try:
-        text = (
-            error
-            if isinstance(error, str)
-            else f"{type(error).__name__}: {error}".removesuffix(": ")
-        )
+        text = error if isinstance(error, str) else f"{name}: {error}".removesuffix(": ")
     except Exception:  # the exception's __str__ can fail
-        text = type(error).__name__
+        text = name
     return text.encode(errors="backslashreplace").decode()

@@ -12,6 +12,7 @@ deletes the job with a result that contains the same description and the return 
 
 Read `api.py`, which selects Django's implementation of tasks, and `task.py` for the options of a
 task. `records.py` defines the stored data, which `backend.py` and `worker.py` write and read.
+`transactions.py` supports the option `ENQUEUE_ON_COMMIT`.
 """
 
 from __future__ import annotations

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC
+from functools import cache
 from typing import Any
 from uuid import uuid4
 
+import msgspec
 from django.apps import apps
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 
-from raftd.client import Client, Refused
+from raftd.client import Client, Refused, TimedOut
 from raftd.client.brokers.attempts import mark_broker_puts
 from raftd.client.brokers.support import TASK_TTR_S
 from raftd.client.calls import arguments
@@ -32,11 +36,21 @@ from raftd.django.api import (
 )
 from raftd.django.records import TaskCall, TaskRecord, decode, describe_job, encode
 from raftd.django.task import RaftdTask, find_job_options
+from raftd.django.transactions import DeferredResult, call_after_commits, find_transactions
 
+log = logging.getLogger("raftd.django")
+
+_OPTIONS = ("URL", "ENQUEUE_ON_COMMIT")
 #: Amount subtracted from the job priority for each level of task priority (-100 to 100).
 _PRIORITY_STEP = 100
 #: The id of a result: the id of its job, and the key of its call.
 _RESULT_ID = re.compile(r"([1-9][0-9]{0,17})-([0-9a-f]{32})")
+_ENDINGS = {
+    "cancelled": "its job was cancelled",
+    "expired": "its job has expired",
+    "removed": "its job was deleted, or dropped from a full tube",
+    "dead": "its job has failed, and was then deleted",
+}
 
 
 class RaftdBackend(BaseTaskBackend):
@@ -57,13 +71,24 @@ class RaftdBackend(BaseTaskBackend):
         """The client that all threads of this process share."""
         return Client.shared(self.url)
 
+    @property
+    def enqueues_on_commit(self) -> bool | None:
+        """The option `ENQUEUE_ON_COMMIT`, or None if it is not set. Raises ImproperlyConfigured."""
+        if (value := self.options.get("ENQUEUE_ON_COMMIT")) is None:
+            return None
+        try:
+            return msgspec.convert(value, bool, strict=False)  # the environment has only strings
+        except msgspec.ValidationError:
+            text = f"ENQUEUE_ON_COMMIT must be True or False, not {value!r}"
+            raise ImproperlyConfigured(text) from None
+
     def validate_task(self, task: Task) -> None:
         super().validate_task(task)
         if problem := _find_queue_problem(task.queue_name):
             raise InvalidTask(problem)
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
-        """Put a task into its queue, and wait for the commit. Raises RaftdError."""
+        """Put a task into its queue, now or when the transaction commits. Raises RaftdError."""
         self.validate_task(task)
         run_at = task.run_after and task.run_after.astimezone(UTC)  # naive without USE_TZ
         call = TaskCall(
@@ -76,17 +101,24 @@ class RaftdBackend(BaseTaskBackend):
             priority=int(task.priority),
             run_after=run_at and run_at.timestamp(),
             enqueued_at=time.time(),
+            job_options=find_job_options(task),
         )
-        with mark_broker_puts():
-            job_id = self.client.put(
-                task.queue_name,
-                encode(call),
-                run_at=run_at,
-                ttr=TASK_TTR_S,
-                priority=PRIORITY - _PRIORITY_STEP * call.priority,
-                **find_job_options(task),
-            )
-        result = TaskRecord(call).to_result(job_id, task)
+        priority = PRIORITY - _PRIORITY_STEP * call.priority
+        options = {"run_at": run_at, "ttr": TASK_TTR_S, "priority": priority, **call.job_options}
+        job = _TaskJob(self, call, options)
+        waits, transactions = self.enqueues_on_commit, find_transactions()
+        if transactions and waits:
+            result = DeferredResult(TaskRecord(call).to_result(0, task), job.find_result_id)
+
+            def committed() -> None:
+                job.put()
+                signals.task_enqueued.send(type(self), task_result=result)
+
+            call_after_commits(transactions, committed)
+            return result
+        if transactions and waits is None:
+            _warn_of_transaction(self.alias)
+        result = TaskRecord(call).to_result(job.put(), task)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -95,9 +127,11 @@ class RaftdBackend(BaseTaskBackend):
         match = _RESULT_ID.fullmatch(str(result_id))
         record = self._find_record(int(match[1])) if match else None
         if match is None or record is None or record.call.key != match[2]:
+            reason = self._find_ending(int(match[1])) if match and record is None else None
+            reason = reason or "a successful task is kept only for the `retain_s` of its tube"
             raise TaskResultDoesNotExist(
-                f"result {result_id!r:.80} does not exist; a successful task is kept only for the "
-                "`retain_s` of its tube (see `raftd docs django results`)"
+                f"result {result_id!r:.80} does not exist; {reason} "
+                "(see `raftd docs django results`)"
             )
         return record.to_result(int(match[1]), record.call.load_task())
 
@@ -112,6 +146,13 @@ class RaftdBackend(BaseTaskBackend):
                 return decode(finished.body, TaskRecord)
         return None
 
+    def _find_ending(self, job_id: int) -> str | None:
+        """Return why a job has ended without success, if the cluster remembers it."""
+        try:
+            return _ENDINGS.get(self.client.wait(job_id, 0).outcome)
+        except (Refused, TimedOut):
+            return None
+
     def check(self, **kwargs: Any) -> Iterator[checks.CheckMessage]:
         """Check the settings, without the cluster and its credentials, which a build lacks."""
         setting = f"TASKS[{self.alias!r}]"
@@ -120,8 +161,12 @@ class RaftdBackend(BaseTaskBackend):
             parse_tls_files(url_or_default(self.url))
         except ValueError as error:
             yield checks.Error(str(error), obj=setting, id="raftd.E001")
-        for name in sorted(self.options.keys() - {"URL"}):
-            text = f"unknown option {name!r}: the only option is 'URL'"
+        try:
+            _ = self.enqueues_on_commit
+        except ImproperlyConfigured as error:
+            yield checks.Error(str(error), obj=setting, id="raftd.E004")
+        for name in sorted(self.options.keys() - _OPTIONS):
+            text = f"unknown option {name!r}: the options are {' and '.join(_OPTIONS)}"
             yield checks.Error(text, obj=setting, id="raftd.E002")
         for problem in filter(None, map(_find_queue_problem, self.queues)):
             yield checks.Error(problem, obj=setting, id="raftd.E003")
@@ -134,6 +179,50 @@ class RaftdBackend(BaseTaskBackend):
                 "INSTALLED_APPS, and import from django.tasks instead"
             )
             yield checks.Warning(text, obj=setting, id="raftd.W002")
+
+
+class _TaskJob:
+    """The job of a task that is being enqueued. `options` are arguments of `Client.put`."""
+
+    def __init__(self, backend: RaftdBackend, call: TaskCall, options: dict[str, Any]) -> None:
+        self._backend = backend
+        self._call = call
+        self._body = encode(call)
+        self._options = options
+        self._id = 0
+
+    def put(self) -> int:
+        """Make the job available to workers, and return its id."""
+        client = self._backend.client
+        if self._id:
+            client.close_parent(self._id)
+        else:
+            with mark_broker_puts():
+                self._id = client.put(self._call.queue_name, self._body, **self._options)
+        return self._id
+
+    def find_result_id(self) -> str:
+        """Return the id of the result, which contains the id that the cluster gives to the job.
+
+        Before `put`, the job is therefore created as an open parent. It does not run until `put`
+        closes it, and after a rollback, it expires.
+        """
+        if not self._id:
+            client = self._backend.client
+            with mark_broker_puts():
+                self._id = client.open_parent(self._call.queue_name, self._body, **self._options)
+        return self._call.to_result_id(self._id)
+
+
+@cache
+def _warn_of_transaction(alias: str) -> None:
+    """Log a warning, once for each backend."""
+    log.warning(
+        "a task was enqueued in a transaction, so it can run before the commit or after a "
+        "rollback; set ENQUEUE_ON_COMMIT in TASKS[%r]['OPTIONS'] "
+        "(see `raftd docs django enqueue-on-commit`)",
+        alias,
+    )
 
 
 def _find_queue_problem(name: str) -> str:

@@ -5,7 +5,6 @@ Times are Unix timestamps.
 
 from __future__ import annotations
 
-import builtins
 import json
 import re
 import time
@@ -17,16 +16,21 @@ from django.conf import settings
 from django.utils.module_loading import import_string
 
 from raftd.client import JobInfo
+from raftd.client.errors import is_built_in_error
 from raftd.django.api import Task, TaskError, TaskResult, TaskResultStatus
+from raftd.django.task import RaftdTask
 
 T = TypeVar("T")
+#: The errors of tasks that are dead for another reason than a failed attempt.
+_DEATHS = {"expired": "the task has expired", "overflow": "the task was dropped from a full tube"}
 
 
 class TaskCall(msgspec.Struct, frozen=True):
     """The body of a job.
 
     `key` is a random part of the result's id. With the job's id alone, results could be guessed,
-    and the id of an old result could match a job in a new cluster.
+    and the id of an old result could match a job in a new cluster. `job_options` has the
+    task's `group`, `headers` and `time_limit`, if they are set.
     """
 
     task_path: str
@@ -38,6 +42,10 @@ class TaskCall(msgspec.Struct, frozen=True):
     priority: int
     run_after: float | None
     enqueued_at: float
+    job_options: dict[str, Any] = {}
+
+    def to_result_id(self, job_id: int) -> str:
+        return f"{job_id}-{self.key}"
 
     def load_task(self) -> Task:
         """Import the task. Raises ImportError, or TypeError if the name is not that of a task."""
@@ -49,6 +57,7 @@ class TaskCall(msgspec.Struct, frozen=True):
             queue_name=self.queue_name,
             priority=self.priority,
             run_after=_to_datetime(self.run_after),
+            **(self.job_options if isinstance(task, RaftdTask) else {}),
         )
 
 
@@ -84,15 +93,15 @@ class TaskRecord(msgspec.Struct):
             return
         for failure in failures:
             self.attempt_started(failure.worker, time.time() - failure.age)
-            traceback = job.traceback if failure is failures[-1] else ""
-            path = _find_class_path(failure.error, job.traceback)
-            self.errors.append((path, traceback or failure.error))
+            is_last = failure is failures[-1]
+            path = _find_class_path(failure.error, job.traceback, is_last)
+            self.errors.append((path, (is_last and job.traceback) or failure.error))
 
     def to_result(self, job_id: int, task: Task) -> TaskResult:
         call = self.call
         result = TaskResult(
             task=task,
-            id=f"{job_id}-{call.key}",
+            id=call.to_result_id(job_id),
             status=TaskResultStatus(self.status),
             enqueued_at=_to_datetime(call.enqueued_at),
             started_at=_to_datetime(self.started_at),
@@ -121,6 +130,8 @@ def describe_job(job: JobInfo) -> TaskRecord:
         record.attempt_started(job.worker, time.time() - job.running_for)
     elif job.death or is_buried:
         record.status = "FAILED"
+        if job.death in _DEATHS:
+            record.errors.append(("builtins.Exception", _DEATHS[job.death]))
         record.finished_at = time.time() - (job.dead_for if job.death else job.buried_for or 0)
     else:
         record.status = "READY"
@@ -140,17 +151,21 @@ def decode(data: bytes, kind: type[T]) -> T:
         raise ValueError(f"not a Django task: {error}") from None
 
 
-def _find_class_path(error: str, traceback: str) -> str:
+def _find_class_path(error: str, traceback: str, is_last: bool) -> str:
     """Return the dotted path of the class in a job's error, or that of Exception if it is unknown.
 
-    An error begins with the name of the class, but only a traceback includes the module.
+    An error begins with the name of the class, which includes the module only if a built-in class
+    has the same name. `traceback` always includes the module, but belongs to the last error.
     """
-    name = error.partition(":")[0]
-    if paths := re.findall(rf"^[ |]*([\w.<>]+\.{re.escape(name)})(?::|$)", traceback, re.MULTILINE):
-        return str(paths[-1])
-    found = getattr(builtins, name, None)
-    is_built_in = isinstance(found, type) and issubclass(found, BaseException)
-    return f"builtins.{name if is_built_in else 'Exception'}"
+    path = error.partition(":")[0]
+    if is_last or not is_built_in_error(path):
+        pattern = rf"^[ |]*((?:[\w.<>]+\.)?{re.escape(path)})(?::|$)"
+        found = re.findall(pattern, traceback, re.MULTILINE)
+        if found and "." in found[-1]:
+            return str(found[-1])
+    module, _, name = path.rpartition(".")
+    is_known = is_built_in_error(name) and " " not in module
+    return f"{module or 'builtins'}.{name}" if is_known else "builtins.Exception"
 
 
 def _to_datetime(timestamp: float | None) -> datetime | None:

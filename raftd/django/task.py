@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
 from raftd.client import Job
+from raftd.client.calls import arguments
 from raftd.client.retry import Duration
 from raftd.django.api import Task, TaskContext
 
@@ -36,8 +37,18 @@ class RaftdTaskContext(TaskContext):
 
 
 def find_job_options(task: Task) -> dict[str, Any]:
-    """Return the arguments for `Client.put`. A task that another backend has created has none."""
-    return _without_none({name: getattr(task, name, None) for name in _JOB_OPTIONS})
+    """Return the arguments for `Client.put` as JSON values. Raises Refused if they are invalid.
+
+    A task that another backend has created has none.
+    """
+    group, headers, time_limit = (getattr(task, name, None) for name in _JOB_OPTIONS)
+    return _without_none(
+        {
+            "group": None if group is None else arguments.key("group", group),
+            "headers": None if headers is None else dict(arguments.headers(headers)),
+            "time_limit": arguments.positive_milliseconds("time_limit", time_limit) / 1000 or None,
+        }
+    )
 
 
 def _without_none(options: dict[str, Any]) -> dict[str, Any]:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import time
+from contextvars import ContextVar
 from inspect import iscoroutinefunction
 from traceback import format_exception
 from typing import Any
@@ -12,13 +14,26 @@ from typing import Any
 from asgiref.sync import async_to_sync
 from django.db import close_old_connections, reset_queries
 
-from raftd.client import Job, JobInfo, NotAuthorized
+from raftd.client import Job, JobInfo, NotAuthorized, RaftdError
 from raftd.client.calls.jobs import mark_puts
 from raftd.django.api import Task, normalize_json, signals
 from raftd.django.records import TaskCall, TaskRecord, decode, encode
 from raftd.django.task import RaftdTaskContext
 from raftd.work import Bury, Snooze
 from raftd.work.bridge import BridgedJob
+
+#: Whether the failure that Django is about to log is only a warning. Django mails errors to ADMINS.
+_is_warning: ContextVar[bool] = ContextVar("raftd_is_warning", default=False)
+
+
+def _lower_level(record: logging.LogRecord) -> bool:
+    """Apply `_is_warning` to a record. This is a logging filter."""
+    if _is_warning.get() and record.levelno > logging.WARNING:
+        record.levelno, record.levelname = logging.WARNING, "WARNING"
+    return True
+
+
+signals.logger.addFilter(_lower_level)
 
 
 def run_task_like_request(job: Job) -> bytes:
@@ -46,10 +61,14 @@ def run_task(job: Job) -> bytes:
     sender, started = type(task.get_backend()), record.to_result(job.id, task)
     signals.task_started.send_robust(sender, task_result=started)
 
-    def finish(status: str) -> None:
+    def finish(status: str, is_warning: bool = False) -> None:
         record.status, record.finished_at = status, time.time()
-        # An error in a receiver must not repeat a successful task.
-        signals.task_finished.send_robust(sender, task_result=record.to_result(job.id, task))
+        previous = _is_warning.set(is_warning)
+        try:
+            # An error in a receiver must not repeat a successful task.
+            signals.task_finished.send_robust(sender, task_result=record.to_result(job.id, task))
+        finally:
+            _is_warning.reset(previous)
 
     context = [RaftdTaskContext(task_result=started, job=job)] if task.takes_context else []
     try:
@@ -59,10 +78,23 @@ def run_task(job: Job) -> bytes:
     except BaseException as error:  # includes the cancellation of a coroutine
         path = f"{type(error).__module__}.{type(error).__qualname__}"
         record.errors.append((path, "".join(format_exception(error))))
-        finish("FAILED")
+        finish("FAILED", is_warning=not _needs_report(job, error))
         raise
     finish("SUCCESSFUL")
     return encode(record)
+
+
+def _needs_report(job: Job, error: BaseException) -> bool:
+    """Return whether a failure is final, or is the first of a task whose attempts have no limit."""
+    if isinstance(error, Bury):
+        return True
+    try:
+        found = job._client.policy(job.tube)
+    except RaftdError:
+        found = None
+    if found is None or found.policy.max_attempts is None:
+        return job.attempts == 0
+    return job.attempts + 1 >= found.policy.max_attempts
 
 
 def _peek(job: Job) -> JobInfo | None:

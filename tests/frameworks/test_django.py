@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -11,19 +13,23 @@ from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
+from uuid import uuid4
 
 import pytest
 
 django = pytest.importorskip("django", reason="requires pip install 'raftd[django]'")
 
+from asgiref.sync import async_to_sync  # noqa: E402
 from django.conf import settings  # noqa: E402
 from django.core import checks  # noqa: E402
+from django.core.exceptions import ImproperlyConfigured  # noqa: E402
 from django.core.management import CommandError, call_command  # noqa: E402
-from django.db import connection, transaction  # noqa: E402
+from django.db import connection, connections, transaction  # noqa: E402
 from django.test import override_settings  # noqa: E402
 from django.utils import timezone  # noqa: E402
 
-from raftd.django import run_task  # noqa: E402
+from raftd.client import Refused  # noqa: E402
+from raftd.django import api, run_task  # noqa: E402
 from raftd.django.api import InvalidTask, TaskResultDoesNotExist, signals  # noqa: E402
 from raftd.django.worker import run_task_like_request  # noqa: E402
 from raftd.testing import run_jobs  # noqa: E402
@@ -43,6 +49,7 @@ def project(tmp_path_factory):
     values = {name: value for name, value in vars(shop).items() if name.isupper()}
     values["DATABASES"] = {"default": {**shop.DATABASES["default"]}}
     values["DATABASES"]["default"]["NAME"] = directory / "shop.sqlite3"
+    values["DATABASES"]["other"] = {**shop.DATABASES["default"], "NAME": ":memory:"}
     # With $DJANGO_SETTINGS_MODULE, the Celery applications of other tests would load Django.
     settings.configure(**values, LOGGING_CONFIG=None)
     django.setup()
@@ -112,7 +119,7 @@ def test_groups_are_served_in_turn(tasks, work):
 
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_run_after_delays_the_job(tasks, raftd, use_tz):
-    with override_settings(USE_TZ=use_tz):
+    with override_settings(USE_TZ=use_tz, TIME_ZONE="Asia/Tokyo"):
         run_after = timezone.now() + timedelta(days=1)
         result = tasks.echo.using(run_after=run_after).enqueue()
         assert tasks.echo.get_result(result.id).task.run_after == run_after
@@ -223,6 +230,186 @@ def test_task_is_enqueued_on_commit(tasks, raftd):
     assert [job.json["args"] for job in raftd.find("default")] == [[False]]
 
 
+@pytest.fixture
+def configure(tasks, node_url):
+    """A function that sets `ENQUEUE_ON_COMMIT` for the rest of a test."""
+
+    def configure(value, alias="default"):
+        backend = {**BACKEND, "OPTIONS": {"URL": node_url, "ENQUEUE_ON_COMMIT": value}}
+        stack.enter_context(override_settings(TASKS={"default": backend, alias: backend}))
+
+    with ExitStack() as stack:
+        yield configure
+
+
+def find_arguments(raftd):
+    return [argument for job in raftd.find("default") for argument in job.json["args"]]
+
+
+@pytest.mark.parametrize("value", [True, "True", "1"])
+def test_option_defers_tasks_until_the_commit(tasks, work, raftd, configure, value):
+    configure(value)
+    announced = []
+
+    def receive(task_result, **options):
+        announced.append(task_result.id)
+
+    signals.task_enqueued.connect(receive)  # a weak reference, which ends with the test
+    with transaction.atomic():
+        result = tasks.echo.enqueue("committed")
+        with transaction.atomic():
+            tasks.echo.enqueue("rolled back")
+            transaction.set_rollback(True)
+        async_to_sync(tasks.echo.aenqueue)("from a coroutine")
+        assert (result.status, "READY" in repr(result)) == ("READY", True)
+        assert find_arguments(raftd) == announced == []
+    tasks.echo.enqueue("outside")
+    assert find_arguments(raftd) == ["committed", "from a coroutine", "outside"]
+    assert (announced[0], len(announced)) == (result.id, 3)
+    assert tasks.echo.get_result(result.id) == result
+    work()
+    assert refresh(result).return_value == [["committed"], {}]
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_id_of_a_deferred_task_can_be_read_before_the_commit(
+    tasks, work, raftd, configure, rolls_back
+):
+    configure(True)
+    with transaction.atomic():
+        result = tasks.echo.enqueue()
+        id = result.id
+        assert (refresh(result).status, work()) == ("READY", [])
+        transaction.set_rollback(rolls_back)
+    wait_for(lambda: rolls_back or not raftd.peek(job_id(result)).waits_for, 30)
+    assert [run.id for run in work()] == ([] if rolls_back else [job_id(result)])
+    assert result.id == id
+    assert tasks.echo.get_result(id).status == ("READY" if rolls_back else "SUCCESSFUL")
+
+
+def test_deferred_task_keeps_its_delay_if_its_id_is_read(tasks, work, raftd, configure):
+    configure(True)
+    with transaction.atomic():
+        id = job_id(tasks.echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue())
+    wait_for(lambda: not raftd.peek(id).waits_for, 30)
+    assert work() == []
+    assert raftd.peek(id).left == pytest.approx(86_400, abs=600)
+
+
+def test_task_that_was_rolled_back_does_not_block_its_group(tasks, work, raftd, configure):
+    configure(True)
+    raftd.set_policy("default", {"ordered": True})
+    task = tasks.echo.using(group="a")
+    with transaction.atomic():
+        assert task.enqueue().id
+        transaction.set_rollback(True)
+    later = task.enqueue()
+    assert [run.id for run in work()] == [job_id(later)]
+
+
+def test_deferred_task_waits_for_all_databases(tasks, raftd, configure):
+    configure(True)
+    for rolls_back in True, False:
+        with transaction.atomic("other"):
+            with transaction.atomic():
+                tasks.echo.enqueue(rolls_back)
+            assert find_arguments(raftd) == []
+            transaction.set_rollback(rolls_back, "other")
+    connections["other"].close()
+    assert find_arguments(raftd) == [False]
+
+
+@pytest.mark.parametrize(("value", "warnings"), [(None, 1), (False, 0), ("False", 0)])
+def test_enqueue_in_a_transaction_warns_once(tasks, raftd, configure, caplog, value, warnings):
+    configure(value, alias := uuid4().hex)
+    task = tasks.echo.using(backend=alias)
+    task.enqueue(1)
+    assert "ENQUEUE_ON_COMMIT" not in caplog.text
+    with transaction.atomic():
+        task.enqueue(2)
+        task.enqueue(3)
+        assert find_arguments(raftd) == [1, 2, 3]
+    assert caplog.text.count("ENQUEUE_ON_COMMIT") == warnings
+
+
+def test_invalid_options_are_reported_before_the_commit(tasks, configure):
+    configure(True)
+    with transaction.atomic(), pytest.raises(Refused, match="time_limit"):
+        tasks.echo.using(time_limit="30").enqueue()
+    configure("perhaps")
+    with pytest.raises(ImproperlyConfigured, match="must be True or False"):
+        tasks.echo.enqueue()
+
+
+@pytest.mark.parametrize(
+    ("max_attempts", "levels"),
+    [(None, ["ERROR", "WARNING", "WARNING"]), (3, ["WARNING", "WARNING", "ERROR"])],
+)
+def test_one_failure_of_a_task_is_an_error(tasks, work, raftd, caplog, max_attempts, levels):
+    """Django's handler for the mail to ADMINS accepts only errors."""
+    raftd.set_policy("default", {"max_attempts": max_attempts})
+    tasks.fail.enqueue(9)
+    for _ in levels:
+        work()
+    tasks.end_with.enqueue("bury")
+    raftd.delete_many(raftd.find("default", body="tasks.fail"))
+    work()
+    logged = [item for item in caplog.records if item.name == signals.logger.name]
+    failures = [logging.getLevelName(item.levelno) for item in logged if item.exc_info]
+    assert failures == [*levels, "ERROR"]
+
+
+def test_task_of_a_result_has_the_options_of_its_job(tasks, work):
+    task = tasks.echo.using(group="a", headers={"tenant": "17"}, time_limit=600)
+    id = task.enqueue().id
+    assert tasks.echo.get_result(id).task == task
+    work()
+    assert tasks.echo.get_result(id).task == task
+    id = task.using(group=17, time_limit=timedelta(minutes=1)).enqueue().id
+    assert tasks.echo.get_result(id).task == task.using(group="17", time_limit=60)
+
+
+def test_class_is_distinguished_from_a_built_in_class_with_its_name(tasks, work):
+    result, expected = tasks.disconnect.enqueue(), []
+    for kind in [tasks.ConnectionError, ConnectionError] * 2:
+        work()
+        expected.append(kind)
+        assert [error.exception_class for error in refresh(result).errors] == expected
+
+
+@pytest.mark.parametrize(
+    ("policy", "reason"),
+    [
+        ({"ttl_s": 0.01, "on_expire": "dead_letter"}, "has expired"),
+        ({"max_jobs": 1, "overflow": "dead_letter_oldest"}, "full tube"),
+    ],
+)
+def test_task_that_is_dead_without_an_attempt_has_an_error(tasks, raftd, policy, reason):
+    raftd.set_policy("default", {"dead_letter": "default.dead", **policy})
+    result, _ = tasks.echo.enqueue(), tasks.echo.enqueue()
+    wait_for(lambda: refresh(result).is_finished, 30)
+    assert (result.status, result.attempts) == ("FAILED", 0)
+    assert reason in result.errors[-1].traceback
+
+
+def test_missing_result_reports_how_its_job_has_ended(tasks, raftd):
+    cancelled = tasks.echo.enqueue()
+    raftd.cancel(job_id(cancelled))
+    raftd.set_policy("default", {"ttl_s": 0.01})
+    expired = tasks.echo.enqueue()
+    raftd.wait(job_id(expired), 30)
+    for result, reason in (cancelled, "was cancelled"), (expired, "has expired"):
+        with pytest.raises(TaskResultDoesNotExist, match=reason):
+            result.refresh()
+
+
+@pytest.mark.skipif(api.IS_BUILT_IN, reason="Django 6 does not need django-tasks")
+def test_exception_can_have_the_name_that_it_has_in_django(monkeypatch):
+    monkeypatch.delattr("django_tasks.exceptions.InvalidTaskError", raising=False)
+    monkeypatch.setattr("django_tasks.exceptions.InvalidTask", InvalidTask, raising=False)
+    assert runpy.run_path(api.__file__)["InvalidTask"] is InvalidTask
+
+
 @pytest.mark.parametrize(("max_age_s", "is_reused"), [(0, False), (None, True)])
 def test_connections_are_closed_as_after_a_request(
     tasks, node_url, monkeypatch, max_age_s, is_reused
@@ -244,6 +431,8 @@ def test_connections_are_closed_as_after_a_request(
         ({"OPTIONS": {"URL": "raftd://127.0.0.1:port"}}, ["raftd.E001"]),
         ({"OPTIONS": {"URL": "raftd://127.0.0.1?ca=ca.pem"}}, ["raftd.E001"]),
         ({"OPTIONS": {"url": "raftd://127.0.0.1"}}, ["raftd.E002"]),
+        ({"OPTIONS": {"ENQUEUE_ON_COMMIT": True}}, []),
+        ({"OPTIONS": {"ENQUEUE_ON_COMMIT": "perhaps"}}, ["raftd.E004"]),
         ({"QUEUES": ["two words"]}, ["raftd.E003"]),
     ],
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import site
 import socket
 import subprocess
 import sys
@@ -74,7 +73,7 @@ def test_gunicorn(check, listener, worker, loading):
 @pytest.mark.skipif(not shutil.which(UWSGI), reason="requires apt-get install uwsgi-plugin-python3")
 @pytest.mark.parametrize("loading", [["--lazy-apps"], []], ids=["lazy", "preloaded"])
 def test_uwsgi(check, listener, loading):
-    paths = Path(__file__).parents[2], *site.getsitepackages()
+    paths = Path(__file__).parents[2], *(path for path in sys.path if path.endswith("-packages"))
     check(
         *(UWSGI, f"--http-socket=fd://{listener.fileno()}", "--master", "--processes=2"),
         *("--threads=2", "--need-app", f"--module={APPLICATION}", *loading),

@@ -1,6 +1,7 @@
 """The project's tasks."""
 
 import asyncio
+import builtins
 
 import django
 from django.db import connection
@@ -17,6 +18,10 @@ else:
 
 class OutOfStock(Exception):
     pass
+
+
+class ConnectionError(Exception):
+    """A class with the name of a built-in class, as in requests and redis."""
 
 
 ERRORS = {"bury": Bury("no"), "dead": DeadLetter("no"), "snooze": Snooze(3600)}
@@ -39,6 +44,11 @@ def fail(context, times):
     if context.attempt <= times:
         raise KeyError("first") if context.attempt == 1 else OutOfStock("no\nmore")
     return context.attempt
+
+
+@task(takes_context=True)
+def disconnect(context):
+    raise (ConnectionError if context.attempt % 2 else builtins.ConnectionError)("refused")
 
 
 @task
