@@ -670,5 +670,63 @@ def test_fast_paging_shows_the_matching_page(cluster, queue, open_page):
     )
 
 
+def test_key_right_after_sorting_does_not_use_the_cursor_of_the_previous_order(
+    cluster, queue, open_page
+):
+    for number in (*range(60), 59):
+        queue.put(f"resorted-{number:02}", "x")
+    page = open_page(get_origin(cluster, 2), "#/tubes")
+    page.get_by_label("Name contains").fill("resorted-")
+    page.locator("tbody tr:first-child", has_text="resorted-59").wait_for()
+    page.locator("#page-next:enabled").wait_for()
+    # The browser cannot render a frame between these two events.
+    page.get_by_role("button", name="Tube", exact=True).evaluate(
+        """(button) => {
+            button.click();
+            dispatchEvent(new KeyboardEvent("keydown", { key: "n" }));
+        }"""
+    )
+    page.locator("tbody tr:first-child", has_text="resorted-00").wait_for()
+    assert get_page_number(page) == 1
+
+
+def test_tube_list_does_not_use_the_cursor_of_the_previous_view(cluster, queue, open_page):
+    for number in range(60):
+        queue.put(f"viewed-{number:02}", "x")
+    page = open_page(get_origin(cluster, 2), "#/tubes")
+    page.locator("#page-next:enabled").wait_for()
+    page.route("**/summary?*", lambda route: None)  # no reply
+    page.goto(f"{get_origin(cluster, 2)}/#/tubes/buried")
+    page.get_by_text("Loading …").wait_for()
+    assert page.locator("#page-next:enabled").count() == 0
+
+
+@pytest.mark.parametrize(
+    ("view", "path", "rows"),
+    [("schedules", "schedules", "schedules"), ("users", "audit", "records")],
+)
+def test_late_reply_does_not_replace_the_current_page(cluster, open_page, view, path, rows):
+    def reply(route, text):
+        schedule = {"name": text, "schedule": {"tube": "t", "every_s": 1}, "put": 0, "skipped": 0}
+        record = {"number": 7, "time": "2026-01-01T00:00:00Z", "what": text}
+        route.fulfill(json={rows: [schedule | record], "more": True})
+
+    late = []
+    page = open_page(get_origin(cluster, 1))
+    page.route(f"**/v1/{path}*", lambda route: reply(route, "first page"))
+    page.route(re.compile(f"/v1/{path}.(after|before)="), lambda route: late.append(route))
+    page.goto(f"{get_origin(cluster, 1)}/#/{view}")
+    press(page, "Next →")
+    wait_for(lambda: get_page_number(page) == 2 and late)
+    press(page, "← Previous")
+    page.locator("#page-next:enabled").wait_for()
+    reply(late[0], "second page")
+    late[0].request.response().finished()
+    # The page handles the reply before that of a later request, and draws it in the next frame.
+    page.evaluate("fetch('/healthz').then(() => new Promise(requestAnimationFrame))")
+    assert get_page_number(page) == 1
+    assert "first page" in page.locator("tbody").last.inner_text()
+
+
 def get_page_number(page: Any) -> int:
     return int(page.locator(".pager span").inner_text().removeprefix("page "))

@@ -46,10 +46,13 @@ function checkConnection() {
 export function update() {
   if (isDrawScheduled) return;
   isDrawScheduled = true;
-  requestAnimationFrame(() => {
-    isDrawScheduled = false;
-    draw();
-  });
+  requestAnimationFrame(drawIfScheduled);
+}
+
+export function drawIfScheduled() {
+  if (!isDrawScheduled) return;
+  isDrawScheduled = false;
+  draw();
 }
 
 // -- the session --------------------------------------------------------------------------------

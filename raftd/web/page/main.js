@@ -2,6 +2,7 @@
 
 import {
   closeMessage,
+  drawIfScheduled,
   live,
   loadSession,
   mustSignIn,
@@ -63,7 +64,7 @@ function show() {
   state.name = name;
   state.dialog = null;
   // The tubes of the last summary belong to the previous view.
-  if (state.summary) state.summary = { ...state.summary, tubes: undefined, tube: undefined };
+  state.summary &&= { ...state.summary, tubes: undefined, more: false, tube: undefined };
   document.title = `${state.view.title} · raftd`;
   if (!mustSignIn()) state.view.reload?.();
   update();
@@ -289,6 +290,9 @@ const theme = localStorage.getItem("raftd-theme");
 if (theme) root.dataset.theme = theme;
 addEventListener("hashchange", show);
 addEventListener("keydown", keyPressed);
+// Draw the effect of an action immediately. Otherwise, another action before the next frame would
+// run an outdated handler, such as "Next" with the cursor of the previous sort order.
+for (const type of ["click", "input", "hashchange"]) addEventListener(type, drawIfScheduled);
 start(draw, show);
 
 async function begin() {

@@ -25,9 +25,11 @@ export function schedulesView() {
   };
   view.reload = async () => {
     view.loadedAt = Date.now();
+    const { pageStarts } = view;
     try {
-      view.page = await get("/v1/schedules", { after: view.pageStarts.at(-1), limit: PAGE_SIZE });
-      view.problem = "";
+      const page = await get("/v1/schedules", { after: pageStarts.at(-1), limit: PAGE_SIZE });
+      // The user may have moved to another page.
+      if (pageStarts === view.pageStarts) Object.assign(view, { page, problem: "" });
     } catch (problem) {
       view.problem = problem.message;
     }

@@ -10,12 +10,14 @@ export function usersView() {
   const view = { title: "Users", users: null, records: null, pageStarts: [""], problem: "" };
   view.reload = async () => {
     if (!state.session.operates) return;
+    const { pageStarts } = view;
     try {
-      [view.users, view.records] = await Promise.all([
+      const [users, records] = await Promise.all([
         get("/v1/users"),
-        get("/v1/audit", { before: view.pageStarts.at(-1) }),
+        get("/v1/audit", { before: pageStarts.at(-1) }),
       ]);
-      view.problem = "";
+      // The user may have moved to another page.
+      if (pageStarts === view.pageStarts) Object.assign(view, { users, records, problem: "" });
     } catch (problem) {
       view.problem = problem.message;
     }
