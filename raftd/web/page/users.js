@@ -9,7 +9,7 @@ import { button, errorText, facts, pager, quiet, table } from "./parts.js";
 export function usersView() {
   const view = { title: "Users", users: null, records: null, pageStarts: [""], problem: "" };
   view.reload = async () => {
-    if (!state.session.operates) return;
+    if (!state.session?.operates) return;
     const { pageStarts } = view;
     try {
       const [users, records] = await Promise.all([
