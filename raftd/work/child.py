@@ -1,4 +1,4 @@
-"""The side of a supervised worker process that faces its supervisor."""
+"""Run a supervised worker process: its heartbeats, stop requests and exit."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import NoReturn
 
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import exit_later, exit_now
-from raftd.work.signals import leave_signals_to_main_thread, request_stop
+from raftd.work.signals import STOP_SIGNALS, leave_signals_to_main_thread, request_stop
 
 #: The signal that makes a process print the stacks of its threads and die, even without the GIL.
 DUMP_SIGNAL = signal.SIGVTALRM
@@ -42,6 +42,10 @@ def run_child(run: Callable[[Heartbeat], int], heartbeat: Heartbeat, pipe: int) 
         status = 1
     if status:
         exit_now(status)
+    # Python restores the default action of handled signals before it exits. A stop signal for the
+    # whole process group would then make a process that has finished its jobs count as failed.
+    for number in STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
     # Exit normally, so that exit handlers run, such as the one that exports spans.
     exit_later(EXIT_TIMEOUT_S, 0)
     raise SystemExit(0)

@@ -155,3 +155,25 @@ def test_error_of_the_only_process_ends_the_worker(workers):
     (workers.directory / "broken.py").write_text("print(undefined)")
     status, log = workers.wait(workers.start("broken:work"))
     assert (status, log.splitlines()[-1]) == (1, "NameError: name 'undefined' is not defined")
+
+
+SIGNAL_AT_EXIT = """
+import os, signal
+
+class Sender:
+    def __del__(self, kill=os.kill, pid=os.getpid(), number=int(signal.SIGTERM)):
+        kill(pid, number)  # Python has restored the default handlers by now
+
+sender = Sender()
+
+def work(job):
+    pass
+"""
+
+
+@pytest.mark.load
+def test_stop_signal_does_not_fail_a_process_that_is_exiting(queue, workers):
+    (workers.directory / "exiting.py").write_text(SIGNAL_AT_EXIT)
+    queue.put(workers.tube, "a")
+    status, log = workers.wait(workers.start("exiting:work", "--burst"))
+    assert status == 0, log
