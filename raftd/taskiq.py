@@ -97,7 +97,7 @@ class _Attempt(TaskAttempt):
     def check_acknowledgement(self, duration_s: float) -> None:
         """Warn if the job was deleted before a function that has just ended after `duration_s`.
 
-        Taskiq does not tell a broker when it acknowledges tasks.
+        A broker has no access to the worker's acknowledgement type.
         """
         if 0 < duration_s <= monotonic() - self._acknowledged_s + _TIME_UNIT_S / 2:
             _early_ack_warning.check(self._client, self._job.tube)

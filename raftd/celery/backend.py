@@ -51,7 +51,7 @@ class _WorkerAttempt(TaskAttempt):
 
 @contextmanager
 def _report_for_worker(task_id: str) -> Iterator[None]:
-    """In a worker and outside of a task, let the block outlast an outage, and log its exception.
+    """Retry during an outage and log any exception, if a worker runs the block outside a task.
 
     After an exception, Celery would not acknowledge the task. It can also restart its consumer,
     which releases the jobs of all running tasks.
@@ -62,7 +62,7 @@ def _report_for_worker(task_id: str) -> Iterator[None]:
     previous = current_attempt.set(_WorkerAttempt())
     try:
         yield
-    except Exception:
+    except Exception:  # errbacks and serializers can raise any exception
         log.exception("could not report the end of task %s", task_id)
     finally:
         current_attempt.reset(previous)

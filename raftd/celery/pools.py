@@ -48,7 +48,7 @@ def _trace(trace: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         return trace(*arguments, **options)
     except MemoryError:
         raise
-    except Exception:
+    except Exception:  # result backends and signal handlers can raise any exception
         log.exception("could not process the outcome of a task")
         return 1, ExceptionInfo(), 0.0
 

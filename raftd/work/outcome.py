@@ -233,7 +233,8 @@ class Attempt:
     async def commit(self, waits_for_room: bool = False) -> RaftdError | None:
         """Report the outcome, and wait for its commit. Return the error that prevented it.
 
-        If there is no room for the result, repeat the report, or else release the job.
+        If the result does not fit, repeat the report if `waits_for_room` is true, and otherwise
+        release the job.
         """
         while (problem := await self._try_report()) is not None:
             if self.needs_room(problem):

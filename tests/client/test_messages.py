@@ -20,7 +20,7 @@ from raftd.wire.client import SessionHello
 #: No field accepts these values, except the JSON body of a schedule.
 WRONG = [-1, math.nan, math.inf, 10**400, ["block"], {"block": 1}, {1: 2}, object()]
 #: Some fields accept these values.
-DOUBTFUL = ["block", "Hold", "", "\ud800", b"\xff", 0, 0.5, True, None, [], {}, datetime.max]
+UNUSUAL_VALUES = ["block", "Hold", "", "\ud800", b"\xff", 0, 0.5, True, None, [], {}, datetime.max]
 
 
 def set_policy(kind, fields):
@@ -48,7 +48,7 @@ def test_wrong_value_of_any_field_is_rejected(document, create_call, is_mapping)
         for value in WRONG if name != "json" else [object()]:
             with pytest.raises(Refused, match=name):
                 create_call(kind, {name: value})
-        for value in DOUBTFUL:
+        for value in UNUSUAL_VALUES:
             with suppress(Refused):  # any other exception fails the test
                 create_call(kind, {name: value})
 

@@ -28,7 +28,7 @@ def work(name, is_blocked=False):
     with open("started", "a") as file:
         file.write(f"{name}\n")
     while is_blocked and not Path(name).exists():
-        time.sleep(0.01)
+        time.sleep(0.01)  # the test creates the file in another process
 
 
 @app.task(name="fail", ignore_result=True)

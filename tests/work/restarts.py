@@ -31,7 +31,7 @@ def note(job):
     return float(job.text.split()[1])
 
 def work(job):
-    time.sleep(note(job))
+    time.sleep(note(job))  # keeps the worker busy
     return "result"
 
 async def work_async(job):

@@ -133,11 +133,12 @@ def work(
     to finish. After this time, or after a second signal, unfinished jobs are released without
     counting a failed attempt.
 
-    Jobs run in child processes. A child process is replaced if it crashes, freezes, receives
-    SIGTERM, or reaches --max-jobs or --max-memory.
+    On Linux, jobs run in child processes. A child process is replaced if it crashes, freezes,
+    receives SIGTERM, or reaches --max-jobs or --max-memory.
 
-    Exit with status 0 if no job was interrupted, 1 if jobs were interrupted after --grace, or 128
-    plus the signal number after a second signal.
+    Exit with status 0 if no job was interrupted, 1 if jobs were interrupted after --grace, 75 if
+    stuck functions require the restart of a worker without child processes, or 128 plus the signal
+    number after a second signal.
     """
     from raftd.client.calls.jobs import check_subscription
     from raftd.work.heartbeat import Heartbeat

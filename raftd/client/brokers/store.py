@@ -196,7 +196,7 @@ class ResultStore:
                     if (
                         pause_s := read_s.pop(key, -inf) + _MIN_SIGNAL_INTERVAL_S - monotonic()
                     ) > 0:
-                        time.sleep(pause_s)
+                        time.sleep(pause_s)  # limits the rate of signals for an unchanged value
                     value = self._read_and_wait(key, is_final, changed, waits)
                 except queue.Empty:
                     if monotonic() >= until_s:
