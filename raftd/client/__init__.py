@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from raftd.client.deferred import TwistedClient, TwistedJob, TwistedJobs, TwistedParentJob
     from raftd.client.errors import (
         Conflict,
+        Draining,
         KeyReused,
         LostReservation,
         NotAuthorized,
@@ -89,6 +90,7 @@ __all__ = [
     "Children",
     "Client",
     "Conflict",
+    "Draining",
     "Duration",
     "FailedAttempt",
     "Finished",
