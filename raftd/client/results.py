@@ -150,6 +150,8 @@ class JobInfo(HasBody, msgspec.Struct, frozen=True):
     `unique` is the job's unique key. `waits_for` is `group` for a ready job that is blocked, and
     `children` or `predecessor` for a delayed job that waits for other jobs. `parent` is 0 unless
     the job is a child that is dead or has not ended, and `children` is None unless it is a parent.
+
+    If `is_damaged` is true, no connected node has an intact copy of the body, and `body` is empty.
     """
 
     id: int
@@ -189,6 +191,7 @@ class JobInfo(HasBody, msgspec.Struct, frozen=True):
     parent: int = 0
     children: r.Children | None = None
     waits_for: WaitReason = ""
+    is_damaged: bool = False
 
     def __hash__(self) -> int:
         return hash((self.id, self.token))  # the default would fail on `headers`

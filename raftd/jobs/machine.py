@@ -20,6 +20,7 @@ from raftd.jobs.capacity.space import Space
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.handlers import (
     control,
+    damage,
     parents,
     requests,
     runs,
@@ -161,6 +162,10 @@ class StateMachine(Queue):
                 if type(command) is c.SessionRequest:
                     command_count += 1
                     requests.apply_request(self, gateway, command)
+                    continue
+                if type(command) is c.SetAside:
+                    command_count += 1
+                    damage.set_aside(self, gateway, command)
                     continue
             command_count += len(command.bodies) if type(command) is c.PutRun else 1
             number = command.session

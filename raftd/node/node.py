@@ -20,6 +20,7 @@ from raftd.node.admin import Administration, OnResult
 from raftd.node.bodies.copies import BodyCopies
 from raftd.node.bodies.reader import BodyReader
 from raftd.node.bodies.replies import HeldReplies
+from raftd.node.bodies.scrub import Scrub
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment, Observer, Transport
 from raftd.node.gateway.job_waits import JobWaits
@@ -119,9 +120,14 @@ class Node(NodeState):
         self._environment = environment
         self._transport = transport
         self._observer = observer
-        reader = BodyReader(store.bodies, config.limits.read_ahead_bytes, self._run_callback)
-        self.body_copies = BodyCopies(self, reader, transport, observer.message_logged)
-        self._held_replies = HeldReplies(self.gateway, self.body_copies)
+        reader = BodyReader(
+            store.bodies,
+            config.limits.read_ahead_bytes,
+            self._run_callback,
+            observer.message_logged,
+        )
+        self.body_copies = BodyCopies(self, reader, transport)
+        self._held_replies = HeldReplies(self, self.body_copies)
         run_later = partial(environment.clock.callLater, 0, self._call_or_abort)
         self._replica = Replica(self, self._held_replies, observer, self.wake, run_later)
         self._clocks = SystemClocks(
@@ -170,6 +176,8 @@ class Node(NodeState):
             self._replica.replace,
             observer.message_logged,
         )
+        self.repair = self.compaction.repair
+        self.scrub = Scrub(self, self.repair, environment, self._run_callback)
         self._administration = Administration(self.raft, transport.send)
         self.wall_clock = ClockSkewMonitor(
             self.raft, self._clocks, transport.send, observer.message_logged
@@ -297,6 +305,9 @@ class Node(NodeState):
         self.positions.store()  # a disk is rolled back while its node is disconnected
         if peer == self.raft.leader:
             self.gateway.resend()
+        self.body_copies.link_changed(peer)
+        if self._transport.is_connected(peer):
+            self.repair.restart()
         self.wake()
 
     def is_connected(self, node: int) -> bool:
@@ -375,6 +386,8 @@ class Node(NodeState):
             self._clocks.follow(self.raft.clock_ms())
             self.catch_up.poll()
             self.body_copies.tick()
+            self.repair.tick()
+            self.scrub.tick()
             self.positions.poll(now_ms)
             self._settings.poll()
             self.memory.poll()
@@ -504,7 +517,7 @@ class Node(NodeState):
             assert ready.after == ready.persist.number, "messages wait for the last write (I8)"
             self.store.persist(ready.persist, partial(self._persisted, ready.persist.number))
         for fetch in ready.fetches:
-            self.compaction.fetch(fetch)
+            self.compaction.fetch(fetch, self.levels.find(fetch.peer))
         for sender, chunk in ready.chunks:
             self.compaction.receive(sender, chunk)
         for state in ready.reads:

@@ -98,5 +98,5 @@ class Reads:
                     machine, now_ms, self._raft.node, read.session.number if is_open else 0
                 )
                 self._budget.spend(read.steps(machine, result))
-                send = partial(read.session.read_completed, read, result, at_index)
+                send = partial(read.session.read_completed, read, index=at_index)
                 self._held_replies.deliver(read.session, result, send)

@@ -68,7 +68,7 @@ class Replica:
                     affected.add(owner)
                 elif is_own and (session := gateway.sessions.get(session_number)) is not None:
                     if can_hold:
-                        send = partial(session.reply_received, reply, entry.index)
+                        send = partial(session.reply_received, index=entry.index)
                         self._held_replies.deliver(session, reply, send)
                     else:
                         session.reply_received(reply, entry.index)

@@ -226,7 +226,8 @@ class Replication:
     def chunk_fetched(self, fetch: ChunkFetch, data: bytes) -> None:
         """Send a chunk of a snapshot that was read for a follower.
 
-        If `data` is empty, the snapshot is damaged, and the transfer waits for a newer one.
+        If `data` is empty, the chunk cannot be sent now. The transfer then continues with a newer
+        snapshot, or asks again when it has stalled.
         """
         progress, newest = self.progress.get(fetch.peer), self._raft.snapshot
         if progress is None or progress.transfer is None:

@@ -5,8 +5,8 @@ by a per-gateway number. A session is opened by its first command.
 
 The list of commands is frozen: a new feature is an operation (`operations.py`), which a connection
 submits in `Perform` and a client session in `SessionRequest`. The other commands are the short ones
-of the line protocol, those for sessions and users, and those that operations have replaced. The
-last group still decodes, and is sent only where `fallback.py` needs it.
+of the line protocol, those for sessions and users, those that only a node sends, and those that
+operations have replaced. The last group still decodes, and is sent only by `fallback.py`.
 """
 
 from __future__ import annotations
@@ -324,6 +324,20 @@ class PutRun(_Command, frozen=True, tag=33):
     bodies: list[bytes]
 
 
+class SetAside(_Command, frozen=True, tag=34):
+    """Bury a job that this node has withheld from a client, because its body is damaged.
+
+    Only a node sends this command. `request_id` is the request of a client session that has
+    reserved the job, or 0.
+    """
+
+    since = 9
+
+    id: int
+    token: int
+    request_id: int
+
+
 Command = (
     Put
     | PutRun
@@ -358,6 +372,7 @@ Command = (
     | ChangeAccess
     | ReleaseSessions
     | Perform
+    | SetAside
 )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
@@ -55,7 +55,8 @@ _REQUEST_BYTES = 64
 
 
 def _found(job: Job) -> bytes:
-    return encode_found(job.id, cast(bytes, job.body))  # the node has loaded the body
+    # The node has loaded the body, unless it has no intact copy.
+    return encode_found(job.id, job.body) if type(job.body) is bytes else b"INTERNAL_ERROR\r\n"
 
 
 def _using(tube: str) -> bytes:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 
 class DamageRecord:
-    """Damage to one voter's disk. All other disks are left intact."""
+    """Damage to one voter's log, vote file and snapshots. The other voters' are left intact."""
 
     def __init__(self) -> None:
         #: The node with the damaged disk, or None.
         self.node: int | None = None
         #: The kinds of damage since that node last started.
         self.kinds: list[str] = []
-        #: The damage to its body files, as (path, offset). It does not prevent startup.
-        self.flipped_bits: list[tuple[str, int]] = []
 
     def add(self, node: int, kind: str) -> None:
         self.node = node

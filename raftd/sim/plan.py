@@ -63,7 +63,12 @@ SEPARATELY_SEEDED_FAULTS: dict[str, float] = {
     "interrupted removal": 0.2,  # a leader fails between the two configurations of a removal
     "clock at a restart": 0.1,  # all nodes restart with temporarily wrong clocks
     "clock of the leader": 0.2,  # the leader's wall clock is wrong for a while
-    "damaged body file": 0.5,  # a bit flips in a body file; always on the same voter
+}
+#: Faults of the runs with large bodies. They are seeded separately too, and enabled more often.
+BODY_FAULTS: dict[str, float] = {
+    "damaged body file": 0.5,  # a bit flips in a body file, or the file is short or missing
+    "damaged copies": 0.5,  # a bit flips in the body of one job on all nodes, or on all but one
+    "temporary read error": 0.3,  # reads of body files fail as without file descriptors
 }
 SHAPES = ("isolation", "halves", "majorities ring", "bridge")
 
@@ -218,6 +223,8 @@ BODY_LIMITS: dict[str, tuple[int, ...]] = {
     "resident_body_bytes": (1, 1, 3_000, 1 << 20),
     "body_file_bytes": (2_000, 10_000, 50_000),
     "read_ahead_bytes": (1, 3_000),
+    "scrub_interval_ms": (3_000, 1 << 40),
+    "scrub_block_bytes": (3_000, 1 << 20),
 }
 
 
@@ -267,6 +274,11 @@ def draw(seed: int) -> SimOptions:
     if seed % 5 == 2:
         body_random = Random(f"bodies {seed}")
         limits |= {name: body_random.choice(values) for name, values in BODY_LIMITS.items()}
+        fault_rates |= {
+            name: round(max_rate * intensity * body_random.uniform(0.2, 1), 3)
+            for name, max_rate in BODY_FAULTS.items()
+            if not is_fault_free and body_random.random() < 0.6
+        }
     options = SimOptions(
         seed=seed,
         nodes=nodes,
@@ -329,10 +341,11 @@ def plan(options: SimOptions) -> list[Event]:
         while (at_ms := at_ms + random.expovariate(options.faults[kind]) * 1000) < FAULT_MS:
             yield Event(int(at_ms), kind, numbers(random))
 
+    separate = {*SEPARATELY_SEEDED_FAULTS, *BODY_FAULTS}
     faults = [
         event
         for kind in options.faults
-        if kind not in SEPARATELY_SEEDED_FAULTS
+        if kind not in separate
         for event in occurrences(kind, random)
     ]
     events = list(faults)
@@ -364,7 +377,7 @@ def plan(options: SimOptions) -> list[Event]:
         for _ in range(flows.choice((0, OPERATIONS // 4, OPERATIONS // 4))):
             events.append(Event(flows.randrange(FAULT_MS), "session workflow", numbers(flows)))
     for kind in options.faults:
-        if kind in SEPARATELY_SEEDED_FAULTS:
+        if kind in separate:
             events += occurrences(kind, Random(f"{kind} {options.seed}"))
     if options.users != "none":
         for kind, count in (("change users", _USER_CHANGES), ("session defaults", 4)):

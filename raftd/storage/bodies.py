@@ -6,10 +6,14 @@ changes afterwards. Its number is random, so the file keeps its name when anothe
 
 Appended data need not be durable, because the log or an older file has the same bodies. A file is
 closed, and thereby durable, before a snapshot refers to it.
+
+A file that is damaged, short or missing stays in use, because each body has its own checksum. What
+cannot be read counts as zeros. An empty file beside it records the damage for the next process.
 """
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Collection, Iterable
 from random import Random
 from typing import TypeVar
@@ -17,21 +21,28 @@ from zlib import crc32
 
 import msgspec
 
-from raftd.errors import ADVICE, CorruptionError
 from raftd.storage.filesystem import FileSystem, remove_if_exists
 from raftd.storage.worker import Worker, run_operation
 
 _T = TypeVar("_T")
 
 BODIES_SUFFIX = ".bodies"
+_MARK_SUFFIX = ".damaged"
 _VERIFY_BYTES = 1 << 20
+#: The unit in which a disk fails to read.
+_PAGE_BYTES = 4_096
+#: Errors that say nothing about the file, so that the read is repeated later.
+_TEMPORARY_ERRORS = frozenset(
+    {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
+    | {errno.EAGAIN, errno.EINTR, errno.EBUSY, errno.ETIMEDOUT}
+)
 #: Number of body files from which new files bypass the page cache, because their jobs will not be
 #: reserved soon. Filling the cache takes CPU time, and syncing a whole file at once delays the log.
 CACHED_FILES = 8
 
 
 class BodyFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A closed body file."""
+    """A closed body file, or the written part of an open file."""
 
     since = 8
 
@@ -45,33 +56,46 @@ def body_path(directory: str, number: int) -> str:
     return f"{directory}/{number:016x}{BODIES_SUFFIX}"
 
 
-def is_intact(fs: FileSystem, path: str, file: BodyFile) -> bool:
-    """Return whether `path` can be read and has the content of `file`."""
-    crc = 0
+def read_padded(read: Callable[[str, int, int], bytes], path: str, offset: int, size: int) -> bytes:
+    """Return `size` bytes of a file, with zeros for those that are missing or unreadable.
+
+    Raises OSError if the error is temporary.
+    """
     try:
-        for offset in range(0, file.size_bytes, _VERIFY_BYTES):
-            crc = crc32(fs.read_at(path, offset, _VERIFY_BYTES), crc)
-        return crc == file.crc and fs.size(path) == file.size_bytes
-    except OSError:
+        return read(path, offset, size).ljust(size, b"\0")
+    except OSError as error:
+        if error.errno in _TEMPORARY_ERRORS:
+            raise
+        # One bad sector must not cost the bodies around it.
+        pages = size // _PAGE_BYTES + 2 if error.errno == errno.EIO else 0
+    data = bytearray(size)
+    for page in range(offset // _PAGE_BYTES, offset // _PAGE_BYTES + pages):
+        start, end = max(offset, page * _PAGE_BYTES), min(offset + size, (page + 1) * _PAGE_BYTES)
+        try:
+            part = read(path, start, end - start) if start < end else b""
+        except OSError as error:
+            if error.errno in _TEMPORARY_ERRORS:
+                raise
+        else:
+            data[start - offset : start - offset + len(part)] = part
+    return bytes(data)
+
+
+def is_intact(fs: FileSystem, path: str, file: BodyFile) -> bool:
+    """Return whether `path` has the content of `file`. Raises OSError if that is not known."""
+    if not fs.exists(path) or fs.size(path) != file.size_bytes:
         return False
+    crc = 0
+    for offset in range(0, file.size_bytes, _VERIFY_BYTES):
+        size = min(_VERIFY_BYTES, file.size_bytes - offset)
+        crc = crc32(read_padded(fs.read_at, path, offset, size), crc)
+    return crc == file.crc
 
 
 def is_present(fs: FileSystem, directory: str, file: BodyFile) -> bool:
     """Return whether the file exists and has the right size."""
     path = body_path(directory, file.number)
     return fs.exists(path) and fs.size(path) == file.size_bytes
-
-
-def check_present(fs: FileSystem, directory: str, files: Iterable[BodyFile]) -> None:
-    """Raise CorruptionError if a file is missing or has the wrong size."""
-    for file in files:
-        if not is_present(fs, directory, file):
-            raise CorruptionError(
-                f"{body_path(directory, file.number)}: the file is missing or does not have "
-                f"{file.size_bytes} bytes",
-                "Nothing was changed",
-                ADVICE,
-            )
 
 
 class BodyFileWriter:
@@ -97,12 +121,17 @@ class BodyFileWriter:
         self.size_bytes += len(data)
         return offset
 
+    @property
+    def written(self) -> BodyFile:
+        """The size and checksum of the data so far."""
+        return BodyFile(self.number, self.size_bytes, self._crc)
+
     def close(self) -> BodyFile:
         """Make the file durable and close it. It must not be empty. Raises OSError."""
         self._file.sync()
         self._file.close()
         self._fs.sync_directory(self._directory)
-        return BodyFile(self.number, self.size_bytes, self._crc)
+        return self.written
 
 
 class BodyFiles:
@@ -128,8 +157,9 @@ class BodyFiles:
         self.damaged: set[int] = set()
         #: Number of damaged files that this process has found, including those since removed.
         self.damage_count = 0
-        #: The file that is being appended to.
-        self.open_file: BodyFileWriter | None = None
+        #: The part of the file that is being appended to, as of the last completed write.
+        self.open_file: BodyFile | None = None
+        self._writer: BodyFileWriter | None = None
         self._is_writing = False
         self._fs = fs
         self._random = random
@@ -137,11 +167,19 @@ class BodyFiles:
         self._reader = reader
         self._fail = fail
 
-    def clean(self, files: Iterable[BodyFile]) -> None:
-        """Remove all files except `files`, which earlier processes have closed if they exist."""
+    def clean(self, needed: Iterable[BodyFile], received: Iterable[BodyFile] = ()) -> None:
+        """Remove all files except those that a snapshot needs, or that a transfer has received."""
         fs, directory = self._fs, self.directory
-        self.closed = {file.number: file for file in files if is_present(fs, directory, file)}
+        self.closed = {file.number: file for file in received if is_present(fs, directory, file)}
+        self.closed.update((file.number, file) for file in needed)
+        self.damaged = {
+            number
+            for number, file in self.closed.items()
+            if fs.exists(self._mark_path(number)) or not is_present(fs, directory, file)
+        }
+        self.damage_count = len(self.damaged)
         kept = {body_path(directory, number) for number in self.closed}
+        kept.update(map(self._mark_path, self.damaged))
         names = fs.names(directory)
         for name in names:
             if f"{directory}/{name}" not in kept:
@@ -149,23 +187,31 @@ class BodyFiles:
         if names:
             fs.sync_directory(directory)
 
+    def _mark_path(self, number: int) -> str:
+        return f"{self.directory}/{number:016x}{_MARK_SUFFIX}"
+
     def append(self, data: bytes, done: Callable[[tuple[int, int]], None]) -> None:
         """Append `data` to the open file or to a new file. Call `done` with (number, offset)."""
-        file = self.open_file or BodyFileWriter(self._fs, self.directory, self._random)
-        self.open_file = file
+        writer = self._writer or BodyFileWriter(self._fs, self.directory, self._random)
+        self._writer = writer
         should_cache = len(self.closed) < CACHED_FILES
-        self._write(lambda: (file.number, file.append(data, should_cache)), done)
+
+        def appended(offset: int) -> None:
+            self.open_file = writer.written
+            done((writer.number, offset))
+
+        self._write(lambda: writer.append(data, should_cache), appended)
 
     def close(self, done: Callable[[None], None]) -> None:
         """Close the open file, then call `done`."""
-        assert self.open_file is not None
+        assert self._writer is not None
 
         def closed(file: BodyFile) -> None:
-            self.open_file = None
+            self.open_file = self._writer = None
             self.closed[file.number] = file
             done(None)
 
-        self._write(self.open_file.close, closed)
+        self._write(self._writer.close, closed)
 
     def _write(self, operation: Callable[[], _T], on_result: Callable[[_T], None]) -> None:
         assert not self._is_writing, "one body file is written at a time"
@@ -177,17 +223,44 @@ class BodyFiles:
         self._is_writing = True
         run_operation(self._worker, operation, finished, self._fail)
 
-    def read(self, number: int, offset: int, size: int, done: Callable[[bytes], None]) -> None:
-        """Call `done` with up to `size` bytes of a file, or with no bytes if the read fails."""
+    def read(
+        self,
+        number: int,
+        offset: int,
+        size: int,
+        done: Callable[[bytes], None],
+        on_error: Callable[[BaseException], None],
+    ) -> None:
+        """Call `done` with `size` bytes of a file, or `on_error` with a temporary error."""
         path = body_path(self.directory, number)
         run_operation(
-            self._reader, lambda: self._fs.read_at(path, offset, size), done, lambda _: done(b"")
+            self._reader, lambda: read_padded(self._fs.read_at, path, offset, size), done, on_error
         )
+
+    def checksum(
+        self, number: int, offset: int, size: int, crc: int, done: Callable[[int | None], None]
+    ) -> None:
+        """Extend `crc` by a part of a file on the disk. The result is None on a temporary error."""
+        path = body_path(self.directory, number)
+
+        def extend() -> int:
+            return crc32(read_padded(self._fs.read_uncached, path, offset, size), crc)
+
+        run_operation(self._reader, extend, done, lambda _: done(None))
+
+    def is_in_use(self, number: int) -> bool:
+        """Return whether a file is closed or open, and has not been dropped."""
+        open_file = self.open_file
+        return number in self.closed or (open_file is not None and open_file.number == number)
 
     def mark_damaged(self, number: int) -> None:
         """Record that a file does not have the content that was written."""
-        self.damage_count += number not in self.damaged
+        if number in self.damaged or not self.is_in_use(number):
+            return
+        self.damage_count += 1
         self.damaged.add(number)
+        # Without the mark, the next process finds the damage when it reads or scrubs the file.
+        self._worker.run(lambda: self._fs.open(self._mark_path(number)).close(), lambda error: None)
 
     @property
     def is_busy(self) -> bool:
@@ -214,5 +287,6 @@ class BodyFiles:
             # The removal need not be durable, because `clean` repeats it.
             for number in numbers:
                 remove_if_exists(self._fs, body_path(self.directory, number))
+                remove_if_exists(self._fs, self._mark_path(number))
 
         return remove

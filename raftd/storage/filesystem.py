@@ -67,6 +67,9 @@ class FileSystem(Protocol):
     def read_at(self, path: str, offset: int, size: int) -> bytes:
         """Return up to `size` bytes, fewer at the end of the file."""
 
+    def read_uncached(self, path: str, offset: int, size: int) -> bytes:
+        """Like `read_at`, but read written data from the disk, and leave it out of the cache."""
+
     def size(self, path: str) -> int:
         """Return the size of a file in bytes."""
 
@@ -219,6 +222,13 @@ class RealFileSystem:
         with open(path, "rb", buffering=0) as file:
             file.seek(offset)
             return file.read(size)
+
+    def read_uncached(self, path: str, offset: int, size: int) -> bytes:
+        with open(path, "rb", buffering=0) as file:
+            os.posix_fadvise(file.fileno(), offset, size, os.POSIX_FADV_DONTNEED)
+            data = os.pread(file.fileno(), size, offset)
+            os.posix_fadvise(file.fileno(), offset, size, os.POSIX_FADV_DONTNEED)
+            return data
 
     def size(self, path: str) -> int:
         return os.path.getsize(path)

@@ -3,6 +3,9 @@
 The chunks arrive in order: first those of the snapshot file, then those of its body files. A body
 file is verified and closed as soon as it is complete. Body files that this node already has are
 skipped, so a transfer resumes after a restart, and after the leader has taken a newer snapshot.
+
+A body file with a wrong checksum is requested once more. If it is wrong again, the leader's copy is
+damaged. The file is then kept and marked, because the cluster may need this node to commit.
 """
 
 from __future__ import annotations
@@ -48,6 +51,8 @@ class IncomingSnapshot:
         # None until the header of the snapshot file has arrived.
         self._parts: SnapshotParts | None = None
         self._stored_bytes = 0
+        # The number of the body file that is being requested for the second time.
+        self._repeated_file: int | None = None
         self._is_writing = False
         # Chunks received while another chunk was being written.
         self._queued_chunks: list[tuple[Snapshot, int, bytes, Callable[[int], None]]] = []
@@ -152,21 +157,25 @@ class IncomingSnapshot:
         """Store a chunk at `offset` of `file`, which begins at `start` of the snapshot."""
         fs, directory = self._fs, self._bodies.directory
         is_last = offset + len(data) >= file.size_bytes
+        is_repeated = file.number == self._repeated_file
 
         def write() -> bool:
             if offset == 0:
                 fs.make_directory(directory)
             self._write(self._body_path, offset, data, should_sync=is_last)
-            if not is_last or not is_intact(fs, self._body_path, file):
-                return False
-            fs.rename(self._body_path, body_path(directory, file.number))
-            fs.sync_directory(directory)
-            return True
+            is_valid = is_last and is_intact(fs, self._body_path, file)
+            if is_valid or (is_last and is_repeated):
+                fs.rename(self._body_path, body_path(directory, file.number))
+                fs.sync_directory(directory)
+            return is_valid
 
-        def written(is_closed: bool) -> None:
-            if is_closed:
+        def written(is_valid: bool) -> None:
+            if is_valid or (is_last and is_repeated):
                 self._bodies.closed[file.number] = file
-            # A corrupt file is requested again.
+                if not is_valid:
+                    self._bodies.mark_damaged(file.number)
+            elif is_last:
+                self._repeated_file = file.number
             stored(start if is_last else start + offset + len(data))
 
         run_operation(self._worker, write, written, self._fail)

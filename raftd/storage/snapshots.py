@@ -31,7 +31,7 @@ from raftd.limits import LIMITS, MAX_FRAME_BYTES
 from raftd.raft.messages import Configuration, Snapshot
 from raftd.raft.ready import Base
 from raftd.schema.levels import Since
-from raftd.storage.bodies import BodyFile, BodyFiles, body_path, check_present, is_intact
+from raftd.storage.bodies import BodyFile, BodyFiles, body_path, is_intact, read_padded
 from raftd.storage.filesystem import FileSystem, remove_if_exists
 from raftd.storage.worker import Worker, run_operation
 
@@ -242,7 +242,7 @@ class Snapshots:
     def recover(self) -> Meta | None:
         """Find and verify the newest snapshot. Raises CorruptionError. No file is changed.
 
-        Body files are only checked for their size, because reading them could take hours.
+        Body files are not read, because that could take hours.
         """
         names = [name for name in self._fs.names(self.directory) if name.endswith(SUFFIX)]
         if not names:
@@ -255,7 +255,6 @@ class Snapshots:
                 "Nothing was changed",
             )
         self.add(reader.verify(), reader.meta)
-        check_present(self._fs, self._bodies.directory, reader.meta.body_files)
         return self.meta
 
     def clean(self) -> None:
@@ -370,33 +369,55 @@ class Snapshots:
 
     # -- reads for followers and backups ------------------------------------------------------
 
-    def fetch(self, snapshot: Snapshot, offset: int, done: Callable[[bytes], None]) -> None:
+    def fetch(
+        self,
+        snapshot: Snapshot,
+        offset: int,
+        done: Callable[[bytes], None],
+        includes_damaged: bool = True,
+    ) -> None:
         """Read a chunk and call `done` with it. A chunk does not extend beyond its file.
 
-        The chunk is empty if the snapshot has been removed, or if its body file is damaged. Each
-        body file is verified before it is sent, because only this node can repair it.
+        The chunk is empty if the snapshot has been removed, after a temporary error, and for a
+        damaged body file unless `includes_damaged` is true. Each body file is verified before it is
+        sent, so that this node repairs its own damage.
         """
         parts = self._parts.get(snapshot)
         file, start = parts.find(offset) if parts is not None else (None, 0)
-        path = body_path(self._bodies.directory, file.number) if file else self._path(snapshot)
-        is_damaged = file is not None and file.number in self._bodies.damaged
-        unverified = file if file is not None and file.number not in self._verified else None
+        if file is not None:
+            self._fetch_bodies(file, offset - start, done, includes_damaged)
+            return
+        path = self._path(snapshot)
 
         def read() -> bytes:
-            if parts is None or is_damaged or not self._fs.exists(path):
-                return b""
-            if unverified is not None and not is_intact(self._fs, path, unverified):
-                return b""
-            return self._fs.read_at(path, offset - start, self._chunk_bytes)
+            is_kept = parts is not None and self._fs.exists(path)
+            return self._fs.read_at(path, offset, self._chunk_bytes) if is_kept else b""
 
-        def finished(chunk: bytes) -> None:
-            if file is not None and file.number in self._bodies.closed:
-                if not chunk:
-                    self._bodies.mark_damaged(file.number)
-                elif offset + len(chunk) < start + file.size_bytes:
-                    self._verified.add(file.number)
-                else:
-                    self._verified.discard(file.number)
-            done(chunk)
+        self._run(read, done)
+
+    def _fetch_bodies(
+        self, file: BodyFile, offset: int, done: Callable[[bytes], None], includes_damaged: bool
+    ) -> None:
+        fs, bodies, number = self._fs, self._bodies, file.number
+        path = body_path(bodies.directory, number)
+        size = min(self._chunk_bytes, file.size_bytes - offset)
+        should_verify = number not in self._verified and number not in bodies.damaged
+
+        def read() -> tuple[bytes, bool]:
+            try:
+                is_damaged = should_verify and not is_intact(fs, path, file)
+                return read_padded(fs.read_at, path, offset, size), is_damaged
+            except (OSError, MemoryError):  # the receiver asks again
+                return b"", False
+
+        def finished(result: tuple[bytes, bool]) -> None:
+            chunk, is_damaged = result
+            if is_damaged:
+                bodies.mark_damaged(number)
+            if chunk and offset + size < file.size_bytes:
+                self._verified.add(number)
+            else:
+                self._verified.discard(number)
+            done(chunk if includes_damaged or number not in bodies.damaged else b"")
 
         self._run(read, finished)

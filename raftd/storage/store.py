@@ -194,7 +194,7 @@ class Store:
         self._fs.make_directory(f"{self.directory}/log")
         self.incoming.recover()
         self.snapshots.clean()
-        self.bodies.clean([*(meta.body_files if meta else ()), *self.incoming.body_files])
+        self.bodies.clean(meta.body_files if meta else (), self.incoming.body_files)
         tail = recovered.tail
         if tail is not None:
             if tail.damage is Damage.UNCERTAIN and not is_only_voter:

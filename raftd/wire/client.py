@@ -551,6 +551,8 @@ class JobInfo(_Message, frozen=True):
     `waits_for` is "group" for a ready job that is blocked, and "children" or "predecessor" for a
     delayed job that waits for other jobs. `parent` is 0 unless the job is a child that has not
     ended, and `children` is None unless it is a parent.
+
+    With `is_damaged`, no connected node has an intact copy of the body, and `body` is empty.
     """
 
     id: int
@@ -590,6 +592,7 @@ class JobInfo(_Message, frozen=True):
     parent: int = 0
     children: Children | None = None
     waits_for: WaitReason = ""
+    is_damaged: Annotated[bool, Since(9)] = False
 
 
 class FinishedInfo(_Message, frozen=True):

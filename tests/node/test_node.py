@@ -288,7 +288,7 @@ def test_clients_without_quorum_do_not_leak_memory():
     gateway = cluster[node].gateway
     assert (
         len(gateway._sessions_with_commands),
-        len(gateway._close_commands),
+        len(gateway._own_commands),
         gateway.pending_bytes,
     ) == (
         0,

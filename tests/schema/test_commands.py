@@ -20,10 +20,12 @@ SESSIONS = {
 TOPICS = {c.PutMany, c.PutBack}
 #: Commands that are sent only below the feature level of `Perform`.
 REPLACED = {c.Declare, c.Undeclare, c.SetPolicies, c.PutUnique, c.Replay, c.ChangeSchedule}
+#: Commands that no client may send, and that therefore cannot be operations.
+OF_NODES = {c.SetAside}
 WRAPPERS = {c.Perform, c.SessionRequest}
 
 
 def test_no_command_is_added_or_removed():
-    assert set(get_args(c.Command)) == LINE | SESSIONS | TOPICS | REPLACED | WRAPPERS, (
+    assert set(get_args(c.Command)) == LINE | SESSIONS | TOPICS | REPLACED | OF_NODES | WRAPPERS, (
         "add an operation instead of a command (CONTRIBUTING.md); old commands must still decode"
     )

@@ -257,7 +257,7 @@ def _job_row(job: JobInfo) -> list[str]:
         state,
         format_duration(job.age),
         f"{job.attempts or job.death_attempts:,}",
-        _excerpt(start.decode(errors="backslashreplace")),
+        "(damaged)" if job.is_damaged else _excerpt(start.decode(errors="backslashreplace")),
         _excerpt(job.error),
     ]
 

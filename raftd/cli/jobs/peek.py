@@ -54,5 +54,6 @@ def peek(
         print_json(job_fields(job))
         return
     print_attributes(job)
-    click.echo()
-    print_body(job.body if job.body.endswith(b"\n") else job.body + b"\n")
+    if not job.is_damaged:
+        click.echo()
+        print_body(job.body if job.body.endswith(b"\n") else job.body + b"\n")

@@ -91,6 +91,7 @@ def print_attributes(job: JobInfo) -> None:
         "time_limit": job.time_limit or None,
         "worker": job.worker or None,
         "cancelled": "yes" if job.cancelled else None,
+        "is_damaged": "yes" if job.is_damaged else None,
         "unique": job.unique or None,
         "group": job.group or None,
         "parent": job.parent or None,

@@ -31,11 +31,12 @@ from typing import TYPE_CHECKING, Any
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.base import Call
 from raftd.client.errors import CONNECTION_ERRORS, NotFound, ResultGone, TimedOut
-from raftd.client.results import UniquePutResult
+from raftd.client.results import JobInfo, UniquePutResult
 from raftd.limits import MAX_UNIQUE_KEY_LENGTH
 from raftd.schema.search import Search
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 from raftd.wire.client import JobFound
+from raftd.wire.client import JobInfo as JobMessage
 from raftd.wire.line import is_tube_name
 
 if TYPE_CHECKING:
@@ -93,10 +94,16 @@ def _put(
     return job_calls.put_unique(tube, value, unique, "deleted", None, replace=replace, **options)
 
 
+def _get_value(job: JobInfo | JobMessage) -> bytes:
+    if job.is_damaged:
+        raise ResultGone(f"the result {job.unique!r} is gone: {job.error}")
+    return job.body
+
+
 def _read(tube: str, key: str, raise_if_evicted: bool) -> Call[bytes | None]:
     def convert(reply: JobFound) -> bytes | None:
         if reply.job is not None:
-            return reply.job.body
+            return _get_value(reply.job)
         if reply.is_evicted and raise_if_evicted:
             raise ResultGone(
                 f"the result {key!r} is gone: the cluster has evicted it to free memory; read "
@@ -148,7 +155,7 @@ class ResultStore:
         # A search scans all tubes, so try to skip the older jobs. If a value has been replaced, the
         # first job to become due may not have the lowest id.
         for after in (first.id - 1 if first else 0, 0):
-            values = [job.body for job in islice(self._client._paginate(find, after), count)]
+            values = [_get_value(job) for job in islice(self._client._paginate(find, after), count)]
             if len(values) == count:
                 break
         return values

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from raftd.jobs.handlers import transitions
+from raftd.jobs.handlers import damage, transitions
 from raftd.jobs.model import ClientSession, GatewayState
 from raftd.jobs.sessions import subscriptions
 from raftd.jobs.sessions.waits import find_reserved_jobs, join_queues, send_reply
@@ -16,7 +16,7 @@ from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.commands import SessionRequest
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 
 #: Maximum number of unconfirmed replies per session. Every node stores them.
 MAX_UNCONFIRMED_REPLIES = 1_024
@@ -37,7 +37,7 @@ def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) 
         # a reserve is checked again, because its reply contains jobs.
         keeps_reply = type(operation) is not o.Reserve and queue.level >= VERSION_0_3_LEVEL
         if refusal is None or (keeps_reply and id in session.replies):
-            _repeat_reply(queue, session, id)
+            _repeat_reply(queue, session, id, operation)
         else:
             send_reply(queue, session, id, refusal)
         return
@@ -61,7 +61,7 @@ def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) 
             subscriptions.activate_wait(queue, wait)
 
 
-def _repeat_reply(queue: Queue, session: ClientSession, id: int) -> None:
+def _repeat_reply(queue: Queue, session: ClientSession, id: int, operation: o.Operation) -> None:
     """Resend the reply to an already applied request, or resume its wait."""
     wait = session.waits.get(id)
     if wait is not None and not wait.is_subscription:
@@ -72,6 +72,24 @@ def _repeat_reply(queue: Queue, session: ClientSession, id: int) -> None:
         return
     # If no reply is stored, either the client confirmed it or the request was rejected.
     reply = session.replies.get(id, session.late_replies.get(id, r.TooMany()))
-    if isinstance(reply, list):
-        reply = r.Jobs(find_reserved_jobs(queue, session, reply))
-    send_reply(queue, session, id, reply)
+    if not isinstance(reply, list):
+        send_reply(queue, session, id, reply)
+    elif (
+        type(operation) is o.Reserve
+        and queue.level >= VERSION_0_4_LEVEL
+        and damage.are_set_aside(queue, reply)
+    ):
+        _reserve_again(queue, session, id, operation)
+    else:
+        send_reply(queue, session, id, r.Jobs(find_reserved_jobs(queue, session, reply)))
+
+
+def _reserve_again(queue: Queue, session: ClientSession, id: int, reserve: o.Reserve) -> None:
+    """Apply a reserve again whose jobs the client will never receive."""
+    session.replies.pop(id, None)
+    session.late_replies.pop(id, None)
+    reply = cast("r.Jobs | r.TooMany | None", subscriptions.reserve(queue, session, reserve, id))
+    if reply is not None:
+        jobs = reply.jobs if isinstance(reply, r.Jobs) else []
+        session.late_replies[id] = [(job.id, job.token) for job in jobs]
+        send_reply(queue, session, id, reply)

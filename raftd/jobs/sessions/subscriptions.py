@@ -1,6 +1,6 @@
 """The reserve operation, and subscriptions in client sessions.
 
-A wait takes the id of the request that created it, which is the session's `last_id` at that time.
+A wait takes the id of the request that created it.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ MAX_SUBSCRIPTIONS = 16
 
 
 def reserve(
-    queue: Queue, session: ConnectionSession | ClientSession, reserve: o.Reserve
+    queue: Queue, session: ConnectionSession | ClientSession, reserve: o.Reserve, id: int = 0
 ) -> r.Reply | None:
+    """Reserve jobs, or wait for one. `id` is set if an earlier request is applied again."""
     tubes = [queue.tubes[name] for name in reserve.tubes if name in queue.tubes]
     tube_expiry.renew(queue, tubes)
     reserved: list[r.Job] = []
@@ -42,7 +43,7 @@ def reserve(
         return connections.wait_for_job(queue, session, reserve) if reserve.tubes else r.Jobs([])
     if sum(not wait.is_subscription for wait in session.waits.values()) >= MAX_WAITING_RESERVES:
         return r.TooMany()
-    wait = waits.open_wait(queue, session, reserve.tubes, 1, is_subscription=False)
+    wait = waits.open_wait(queue, session, id or session.last_id, reserve.tubes, 1, False)
     if wait is None:
         return r.TooMany()
     waits.join_queues(wait)
@@ -67,7 +68,7 @@ def subscribe(
         or sum(wait.is_subscription for wait in session.waits.values()) >= MAX_SUBSCRIPTIONS
     ):
         return r.TooMany()
-    wait = waits.open_wait(queue, session, subscribe.tubes, subscribe.credit, is_subscription=True)
+    wait = waits.open_wait(queue, session, session.last_id, subscribe.tubes, subscribe.credit, True)
     if wait is None:
         return r.TooMany()
     _set_concurrency(queue, wait, subscribe.concurrency)

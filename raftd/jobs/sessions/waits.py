@@ -66,17 +66,19 @@ def find_reserved_jobs(
 
 
 def open_wait(
-    queue: Queue, session: ClientSession, names: list[str], credit: int, *, is_subscription: bool
+    queue: Queue,
+    session: ClientSession,
+    id: int,
+    names: list[str],
+    credit: int,
+    is_subscription: bool,
 ) -> Wait | None:
-    """Create a wait on the named tubes. Return None if the session would watch too many tubes.
-
-    The wait takes the current request's id.
-    """
+    """Create the wait of request `id`. Return None if the session would watch too many tubes."""
     names = list(dict.fromkeys(names))
     if session.watching + len(names) > MAX_SESSION_TUBES:
         return None
     tubes = [queue.tube(name) for name in names]
-    wait = Wait(session, session.last_id, tubes, credit, is_subscription)
+    wait = Wait(session, id, tubes, credit, is_subscription)
     add_wait(queue, wait)
     return wait
 

@@ -9,7 +9,9 @@ Invariants (`docs/rules.md`):
 - A snapshot refers only to durable body files. A file is removed only if no snapshot, job or
   pending read refers to it (I43).
 - A client receives only a body whose checksum matches, and its replies stay in order (I44).
+- Damage costs only the jobs of which no running node has an intact copy (I54, I55).
 
 Read `writer.py` for the way to the disk, and `reader.py` and `replies.py` for the way back.
-`copies.py` replaces a damaged body with the copy of another node.
+`scrub.py` looks for damage, `copies.py` fetches a body from another node, and `repair.py` empties
+the damaged files.
 """

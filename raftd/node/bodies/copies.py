@@ -2,72 +2,78 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
 
-from raftd.common.note import Note
 from raftd.jobs.model import StoredBody
 from raftd.node.bodies.reader import BodyReader, OnBody, is_content
 from raftd.node.environment import Transport
 from raftd.node.state import NodeState
+from raftd.raft.quorum import has_majority
 from raftd.wire.peer import BodyReply, BodyRequest
 
 #: Ticks to wait for the copies of other nodes (3 s). This is shorter than the HTTP reply timeout.
 _TIMEOUT_TICKS = 300
 
 
-class _Search(NamedTuple):
+@dataclass(slots=True)
+class _Search:
     body: StoredBody
     callbacks: list[OnBody]
-    #: The nodes that have not replied yet.
-    peers: set[int]
-    until_tick: int
+    #: The nodes without an intact copy, and the nodes that have been asked and not replied yet.
+    lacking: set[int]
+    asked: set[int] = field(default_factory=set)
+    until_tick: int = 0
 
 
 class BodyCopies:
-    """Access to the copies of a body on all connected nodes."""
+    """Access to the copies of a body on all connected nodes.
 
-    def __init__(
-        self,
-        node: NodeState,
-        reader: BodyReader,
-        transport: Transport,
-        on_note: Callable[[Note], None],
-    ) -> None:
+    A search fails only after a majority has replied, so that a node that is cut off does not give
+    up on a job.
+    """
+
+    def __init__(self, node: NodeState, reader: BodyReader, transport: Transport) -> None:
+        self.reader = reader
         self._node = node
-        self._reader = reader
         self._transport = transport
-        self._on_note = on_note
         self._searches: dict[int, _Search] = {}  # by job id
-        self._last_unavailable_id = 0
-
-    @property
-    def files_in_use(self) -> set[int]:
-        """The numbers of the files with a pending read."""
-        return self._reader.files_in_use
+        #: The peers that have not replied since a search timed out. No search waits for them.
+        self._silent: set[int] = set()
 
     def load(self, id: int, body: StoredBody, done: OnBody) -> None:
         """Call `done` with the body of job `id`, or with None if no intact copy is reachable."""
-        self._reader.read(body, partial(self._read_locally, id, body, done))
+        self.reader.read(
+            body, lambda data: self.search(id, body, done) if data is None else done(data)
+        )
 
-    def _read_locally(self, id: int, body: StoredBody, done: OnBody, data: bytes | None) -> None:
-        if data is not None:
-            done(data)
-            return
+    def search(self, id: int, body: StoredBody, done: OnBody) -> None:
+        """Like `load`, but use only the copies of other nodes."""
         if id in self._searches:
             # The job may have been replaced since the search began.
             self._searches[id].callbacks.append(
                 lambda copy: done(copy if copy is not None and is_content(copy, body) else None)
             )
             return
-        raft = self._node.raft
-        peers = {peer for peer in raft.peers if self._transport.is_connected(peer)}
-        self._searches[id] = _Search(body, [done], peers, raft.tick_count + _TIMEOUT_TICKS)
-        for peer in sorted(peers):
-            self._transport.send(peer, BodyRequest(id))
-        if not peers:
-            self._end_search(id, None)
+        search = self._searches[id] = _Search(body, [done], {self._node.config.node})
+        self._ask_peers(id, search)
+        self._end_if_failed(id, search)
+
+    def _ask_peers(self, id: int, search: _Search) -> None:
+        raft, is_connected = self._node.raft, self._transport.is_connected
+        search.until_tick = raft.tick_count + _TIMEOUT_TICKS
+        for peer in raft.peers:
+            if peer not in search.lacking and peer not in search.asked and is_connected(peer):
+                search.asked.add(peer)
+                self._transport.send(peer, BodyRequest(id))
+
+    def link_changed(self, peer: int) -> None:
+        """Ask a peer that has connected, or stop waiting for a peer that has disconnected."""
+        self._silent.discard(peer)
+        for id, search in list(self._searches.items()):
+            search.asked.discard(peer)
+            self._ask_peers(id, search)
+            self._end_if_failed(id, search)
 
     def receive(self, sender: int, message: BodyRequest | BodyReply) -> None:
         """Process a message from another node."""
@@ -76,32 +82,39 @@ class BodyCopies:
             job = self._node.machine.jobs.get(id)
             body = job.body if job is not None else None
             if isinstance(body, StoredBody):
-                self._reader.read(body, partial(self._send_copy, sender, id))
+                self.reader.read(body, partial(self._send_copy, sender, id))
             else:
                 self._send_copy(sender, id, body)
-        elif (search := self._searches.get(id)) is not None:
-            search.peers.discard(sender)
+            return
+        self._silent.discard(sender)
+        if (search := self._searches.get(id)) is not None:
             if is_content(message.body, search.body):
                 self._end_search(id, message.body)
-            elif not search.peers:
-                self._end_search(id, None)
+                return
+            search.asked.discard(sender)
+            search.lacking.add(sender)
+            self._end_if_failed(id, search)
 
     def _send_copy(self, peer: int, id: int, body: bytes | None) -> None:
         self._transport.send(peer, BodyReply(id, body or b""))
 
     def tick(self) -> None:
-        """End the searches that have timed out."""
+        """Repeat a failed read, and end or repeat the searches that have timed out."""
+        self.reader.tick()
         for id, search in list(self._searches.items()):
             if self._node.raft.tick_count >= search.until_tick:
-                self._end_search(id, None)
+                self._silent |= search.asked
+                search.asked.clear()
+                if not self._end_if_failed(id, search):
+                    self._ask_peers(id, search)
+
+    def _end_if_failed(self, id: int, search: _Search) -> bool:
+        voter_sets = self._node.raft.membership.voter_sets
+        has_failed = search.asked <= self._silent and has_majority(voter_sets, search.lacking)
+        if has_failed:
+            self._end_search(id, None)
+        return has_failed
 
     def _end_search(self, id: int, data: bytes | None) -> None:
-        if data is None and id in self._node.machine.jobs and id != self._last_unavailable_id:
-            self._last_unavailable_id = id
-            text = (
-                f"cannot deliver job {id}: its body is damaged on this node, and no connected node "
-                "has an intact copy (see `raftd docs operations troubleshooting`)"
-            )
-            self._on_note(Note(text, is_warning=True))
         for done in self._searches.pop(id).callbacks:
             done(data)

@@ -8,14 +8,17 @@ from functools import partial
 from typing import NamedTuple
 from zlib import crc32
 
+from raftd.common.note import Note
 from raftd.jobs.model import StoredBody
-from raftd.storage.bodies import BodyFiles
+from raftd.storage.bodies import BodyFiles, body_path
 
 #: Called with a body, or with None if it is unavailable.
 OnBody = Callable[[bytes | None], None]
 
 #: Number of blocks that are kept, so that several tubes can be drained at the same time.
 _CACHED_BLOCKS = 16
+#: Number of consecutive temporary errors after which a warning is logged.
+_REPORTED_ERRORS = 5
 
 
 class _Block(NamedTuple):
@@ -32,17 +35,25 @@ def is_content(data: bytes, body: StoredBody) -> bool:
 class BodyReader:
     """A queue of reads. One read is in progress at a time, and its block serves the next ones.
 
-    `run_guarded(f, *args)` calls f and stops the node if f raises.
+    A read that fails with a temporary error is repeated on the next `tick`. `run_guarded(f, *args)`
+    calls f and stops the node if f raises.
     """
 
     def __init__(
-        self, files: BodyFiles, read_ahead_bytes: int, run_guarded: Callable[..., None]
+        self,
+        files: BodyFiles,
+        read_ahead_bytes: int,
+        run_guarded: Callable[..., None],
+        on_note: Callable[[Note], None],
     ) -> None:
         self._files = files
         self._read_ahead_bytes = read_ahead_bytes
         self._run_guarded = run_guarded
+        self._on_note = on_note
         self._queue: deque[tuple[StoredBody, OnBody]] = deque()
         self._blocks: deque[_Block] = deque(maxlen=_CACHED_BLOCKS)
+        self._errors = 0
+        self._should_repeat = False
 
     @property
     def files_in_use(self) -> set[int]:
@@ -58,6 +69,12 @@ class BodyReader:
         if len(self._queue) == 1:
             self._advance()
 
+    def tick(self) -> None:
+        """Repeat the read that has failed, if any."""
+        if self._should_repeat:
+            self._should_repeat = False
+            self._advance()
+
     def _advance(self) -> None:
         while self._queue:
             body = self._queue[0][0]
@@ -65,7 +82,8 @@ class BodyReader:
             if data is None:
                 size = max(body.size_bytes, self._read_ahead_bytes)
                 on_read = partial(self._run_guarded, self._block_read, body)
-                self._files.read(body.file, body.offset, size, on_read)
+                on_error = partial(self._run_guarded, self._read_failed, body)
+                self._files.read(body.file, body.offset, size, on_read, on_error)
                 return
             self._finish_first(data)
 
@@ -77,7 +95,16 @@ class BodyReader:
                     return data
         return None
 
+    def _read_failed(self, body: StoredBody, error: BaseException) -> None:
+        self._should_repeat = True
+        self._errors += 1
+        if self._errors == _REPORTED_ERRORS:
+            path = body_path(self._files.directory, body.file)
+            reason = getattr(error, "strerror", None) or type(error).__name__
+            self._on_note(Note(f"cannot read {path}: {reason}; retrying", is_warning=True))
+
     def _block_read(self, body: StoredBody, block: bytes) -> None:
+        self._errors = 0
         data = block[: body.size_bytes]
         if len(block) > len(data):
             self._blocks.appendleft(_Block(body.file, body.offset, block))

@@ -1,7 +1,7 @@
 """Move large bodies from memory to body files, and rewrite the files that are mostly unused.
 
 A file is rewritten by loading its bodies into memory, from where they are written like new bodies.
-The next snapshot then no longer needs the file. A damaged file is rewritten in the same way.
+The next snapshot then no longer needs the file. For damaged files, see `repair.py`.
 
 One task runs at a time. It is a generator that yields each disk operation and receives its result,
 and the node keeps applying entries in between.
@@ -9,18 +9,17 @@ and the node keeps applying entries in between.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from typing import Any, TypeVar
 from zlib import crc32
 
-from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, StoredBody
-from raftd.node.bodies.copies import BodyCopies
+from raftd.node.bodies.reader import BodyReader
 from raftd.node.state import NodeState
 from raftd.schema.levels import VERSION_0_3_LEVEL
-from raftd.storage.bodies import BodyFile, body_path
+from raftd.storage.bodies import BodyFile
 
 _T = TypeVar("_T")
 #: A task with a result. Each operation that it yields is called with a callback for its result.
@@ -35,8 +34,17 @@ _WRITE_BYTES = 4 << 20
 _SMALL_FILE_FRACTION = 1 / 32
 #: Maximum ticks by which rewriting delays a snapshot (10 s). The next snapshot does the rest.
 _REWRITE_TICKS = 1_000
-#: Ticks between attempts while disk space or an intact copy of a body is missing (1 s).
+#: Ticks between attempts while disk space is missing (1 s).
 _RETRY_TICKS = 100
+
+
+def find_stored_jobs(machine: StateMachine, number: int) -> Iterator[tuple[Job, StoredBody]]:
+    """Yield the jobs whose body is in a closed file. The state may change between the items."""
+    use = machine.bodies.files.get(number)
+    for id in use.ids if use is not None else ():
+        job = machine.jobs.get(id)
+        if job is not None and isinstance(body := job.body, StoredBody) and body.file == number:
+            yield job, body
 
 
 class BodyWriter:
@@ -48,36 +56,38 @@ class BodyWriter:
     def __init__(
         self,
         node: NodeState,
-        copies: BodyCopies,
+        reader: BodyReader,
         min_free_bytes: int,
         run_guarded: Callable[..., None],
-        on_note: Callable[[Note], None],
     ) -> None:
         self.is_busy = False
+        #: Whether the disk had room for the last write.
+        self.has_disk_space = True
         self._node = node
         self._files = node.store.bodies
         self._limits = node.config.limits
-        self._copies = copies
+        self._reader = reader
         self._min_free_bytes = min_free_bytes
         self._run_guarded = run_guarded
-        self._on_note = on_note
         #: Whether the last task has prepared a snapshot that has not been taken yet.
         self._is_prepared = False
-        self._write_tick = self._repair_tick = 0
-        #: The damaged files that have been logged.
-        self._reported: set[int] = set()
+        self._write_tick = 0
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the large bodies in memory have reached the size at which they are written."""
+        return self._node.machine.bodies.resident_bytes >= self._limits.resident_body_bytes
 
     def poll(self) -> None:
         """Start a task if one is due. Called in each loop iteration."""
-        machine, tick = self._node.machine, self._node.raft.tick_count
+        machine, files = self._node.machine, self._files
         if self.is_busy or machine.level < VERSION_0_3_LEVEL:
             return
-        if self._files.damaged and tick >= self._repair_tick:
-            self._repair_tick = tick + _RETRY_TICKS
-            self._start(self._repair(machine))
+        if files.damaged and files.open_file and files.open_file.number in files.damaged:
+            self._start(self._close_file())
         elif (
             machine.bodies.resident_bytes >= self._limits.resident_body_bytes
-            and tick >= self._write_tick
+            and self._node.raft.tick_count >= self._write_tick
         ):
             self._start(self._write_resident(machine))
 
@@ -93,7 +103,11 @@ class BodyWriter:
 
     def count_reclaimable_bytes(self, files: Iterable[BodyFile]) -> int:
         """Return the disk space in `files` that a new snapshot would free."""
-        unused = ((file, file.size_bytes - self._count_live_bytes(file)) for file in files)
+        unused = (
+            (file, file.size_bytes - self._count_live_bytes(file))
+            for file in files
+            if file.number not in self._files.damaged
+        )
         return sum(size for file, size in unused if 2 * size > file.size_bytes)
 
     def _count_live_bytes(self, file: BodyFile) -> int:
@@ -106,6 +120,8 @@ class BodyWriter:
         return store.free_bytes - size_bytes >= self._min_free_bytes + store.snapshots.state_bytes
 
     def _should_rewrite(self, file: BodyFile) -> bool:
+        if file.number in self._files.damaged:
+            return False
         live_bytes = self._count_live_bytes(file)
         if 2 * live_bytes < file.size_bytes:
             return live_bytes > 0 and self._has_room(live_bytes)
@@ -145,32 +161,17 @@ class BodyWriter:
             yield self._files.close
         self._is_prepared = True
 
-    def _repair(self, machine: StateMachine) -> _Task[None]:
-        """Rewrite the damaged files."""
-        self._reported &= self._files.damaged
-        for number in sorted(self._files.damaged):
-            if number not in self._reported:
-                self._reported.add(number)
-                path = body_path(self._files.directory, number)
-                text = f"{path} is damaged; replacing its jobs with the copies of other nodes"
-                self._on_note(Note(text, is_warning=True))
-            if self._files.open_file is not None and self._files.open_file.number == number:
-                yield self._files.close
-            if number in machine.bodies.files and (yield from self._write_resident(machine)):
-                yield from self._load_file(machine, number)
+    def _close_file(self) -> _Task[None]:
+        yield self._files.close
 
     def _load_file(self, machine: StateMachine, number: int) -> _Task[None]:
-        """Move the bodies of a closed file into memory, up to the first that is unavailable."""
-        use = machine.bodies.files.get(number)
+        """Move the bodies of a closed file into memory, up to the first that is damaged."""
         loaded: dict[int, bytes] = {}  # by offset, so that copies of a job keep sharing their body
-        for id in use.ids if use is not None else ():
-            job = machine.jobs.get(id)
-            if job is None or not isinstance(body := job.body, StoredBody) or body.file != number:
-                continue
-            data = loaded.get(body.offset) or (yield partial(self._copies.load, id, body))
-            if machine.jobs.get(id) is job:
-                if data is None:
-                    return
+        for job, body in find_stored_jobs(machine, number):
+            data = loaded.get(body.offset) or (yield partial(self._reader.read, body))
+            if data is None:
+                return
+            if machine.jobs.get(job.id) is job:
                 machine.bodies.move(job, loaded.setdefault(body.offset, data))
 
     def _write_resident(self, machine: StateMachine) -> _Task[bool]:
@@ -189,7 +190,8 @@ class BodyWriter:
         if not groups:
             return True
         bodies: list[Any] = [jobs[0].body for jobs in groups]
-        if not self._has_room(sum(map(len, bodies))):
+        self.has_disk_space = self._has_room(sum(map(len, bodies)))
+        if not self.has_disk_space:
             return False
         # The checksums are computed here: the disk thread would wait for the GIL after each.
         crcs = [crc32(body) for body in bodies]

@@ -42,6 +42,7 @@ from raftd.schema.commands import (
     PutRun,
     PutUnique,
     ReleaseSessions,
+    SetAside,
     decode_payload,
     encode_payload,
 )
@@ -121,7 +122,8 @@ class Gateway:
 
     def _reset(self) -> None:
         self._sessions_with_commands: OrderedDict[CommandQueue, None] = OrderedDict()
-        self._close_commands: deque[CloseCommand | ReleaseSessions] = deque()
+        #: The commands of this node itself, which precede those of its clients.
+        self._own_commands: deque[CloseCommand | ReleaseSessions | SetAside] = deque()
         self._unapplied: deque[_UnappliedBatch] = deque()
         self._last_seq = 0
         self._attempt = 1
@@ -143,7 +145,7 @@ class Gateway:
         return {
             "batches": len(self._unapplied),
             "sessions with commands": len(self._sessions_with_commands),
-            "close commands": len(self._close_commands),
+            "own commands": len(self._own_commands),
             "reads": len(self.reads),
             "pending bytes of sessions": self.pending_bytes
             - sum(session.pending_bytes for session in self.sessions.values()),
@@ -226,7 +228,7 @@ class Gateway:
         """
         self._on_released = on_released
         self._sessions_with_commands.clear()
-        self._close_commands.append(ReleaseSessions(0))
+        self._own_commands.append(ReleaseSessions(0))
 
     def forget(self, session: CommandQueue, close_command: CloseCommand | None) -> None:
         """Remove a closed session.
@@ -240,11 +242,15 @@ class Gateway:
             self.deferred.pop(session, None)
             self.reads.pop(session, None)
         if close_command is not None:
-            self._close_commands.append(close_command)
+            self._own_commands.append(close_command)
+
+    def submit_own(self, command: CloseSession | SetAside) -> None:
+        """Submit a command that has no reply, even if its session closes."""
+        self._own_commands.append(command)
 
     def request_entry(self) -> None:
         """Submit a command without effect, so that the log gets another entry."""
-        self._close_commands.append(CloseSession(0))
+        self.submit_own(CloseSession(0))
 
     # -- sending batches ----------------------------------------------------------------------
 
@@ -256,7 +262,7 @@ class Gateway:
             return now_ms >= self.retry_at_ms
         if self._sent < len(self._unapplied) or now_ms >= self._resend_at_ms:
             return True
-        return bool(self._sessions_with_commands or self._close_commands) and self._has_room
+        return bool(self._sessions_with_commands or self._own_commands) and self._has_room
 
     @property
     def _has_room(self) -> bool:
@@ -272,7 +278,7 @@ class Gateway:
             self._resend_after_ms = min(2 * self._resend_after_ms, _MAX_TIMEOUT_MS)
             self._resend_at_ms = now_ms + self._resend_after_ms
             self.resend()
-        while (self._sessions_with_commands or self._close_commands) and self._has_room:
+        while (self._sessions_with_commands or self._own_commands) and self._has_room:
             self._make_batch(now_ms)
         unsent = islice(self._unapplied, self._sent, None)
         self._sent = len(self._unapplied)
@@ -285,8 +291,8 @@ class Gateway:
         commands: list[Command] = []
         costs, max_steps, max_bytes = self._costs, self._batch_steps, self._limits.batch_bytes
         size_bytes = steps = 0
-        while self._close_commands and steps < max_steps:
-            commands.append(self._close_commands.popleft())
+        while self._own_commands and steps < max_steps:
+            commands.append(self._own_commands.popleft())
             steps += costs.command
         is_full = False
         while self._sessions_with_commands and not is_full:
@@ -364,7 +370,7 @@ class Gateway:
             self._resend_at_ms = now_ms + self._timeout_ms if self._unapplied else inf
             self._resend_after_ms = self._timeout_ms
             self._retry_ms = _MIN_RETRY_MS
-        if self._on_released is not None and not (self._close_commands or self._unapplied):
+        if self._on_released is not None and not (self._own_commands or self._unapplied):
             # All replies have been delivered, and the state no longer contains the sessions.
             self.sessions = {}
             self._on_released()

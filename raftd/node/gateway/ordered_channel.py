@@ -7,7 +7,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, auto
 from operator import attrgetter
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from msgspec.structs import replace
 
 from raftd.jobs.budget import (
     BASE_COST_COMMANDS,
@@ -30,16 +32,19 @@ from raftd.schema.commands import (
     PutMany,
     PutRun,
     Reserve,
+    ReserveJob,
     SessionRequest,
     Touch,
     Watch,
     encode_payload,
 )
-from raftd.schema.replies import OutOfMemory, Reply, Watching
+from raftd.schema.replies import NotFound, OutOfMemory, Reply, Reserved, TimedOut, Watching
 from raftd.schema.users import Login
 
 #: Called with a reply or the result of a read, and the log index it belongs to.
 Done = Callable[[object, int], None]
+
+_Reserve = TypeVar("_Reserve", Reserve, operations.Reserve)
 
 _NO_JOB = 0  # no job has this id, so a command for it has no effect
 #: Memory overhead per command, excluding the job body.
@@ -47,6 +52,7 @@ _COMMAND_BYTES = 64
 #: Memory used per job id in a request.
 _JOB_REFERENCE_BYTES = 16
 _BODY = attrgetter("body")
+_PREPARED_COMMANDS = frozenset({Reserve, ReserveJob, Perform, Watch})
 
 
 def size_of(command: Command) -> int:
@@ -68,6 +74,11 @@ def size_of(command: Command) -> int:
     jobs = len(operation.jobs) if isinstance(operation, operations.JobsOperation) else 0
     # Other commands can carry data too: a job, a result or a list of changes.
     return max(_COMMAND_BYTES + _JOB_REFERENCE_BYTES * jobs, len(encode_payload(operation)))
+
+
+def to_repeated(reserve: _Reserve) -> _Reserve:
+    """Return a reserve for a second attempt. It waits only if it has no timeout to exceed."""
+    return replace(reserve, timeout_ms=0) if reserve.timeout_ms else reserve
 
 
 def scan_nothing(machine: StateMachine) -> int:
@@ -175,6 +186,13 @@ class CommandQueue(ABC):
         """Process a reply from the state machine."""
 
     @abstractmethod
+    def repeat_reserve(self, reply: Reply) -> Reply | None:
+        """Submit the reserve again whose `reply` has lost all its jobs, and return None.
+
+        If that is not possible, return the reply to process instead.
+        """
+
+    @abstractmethod
     def has_lost_replies(self, unapplied: int, is_waiting: bool) -> bool:
         """Return whether replies have been lost because a snapshot replaced the state.
 
@@ -240,8 +258,11 @@ class OrderedChannel(CommandQueue):
 
     def __init__(self, gateway: SessionOwner, number: int, on_lost: Callable[[], None]) -> None:
         super().__init__(gateway, number, on_lost)
-        #: Callbacks and sizes of the commands in the gateway or the log.
-        self._awaiting_reply: deque[tuple[Done, int]] = deque()
+        #: The callback and size of each command in the gateway or the log, and the command itself
+        #: if it reserves jobs.
+        self._awaiting_reply: deque[tuple[Done, int, Reserve | ReserveJob | Perform | None]] = (
+            deque()
+        )
         #: Requests that have not started.
         self._requests: deque[_Request] = deque()
         #: Whether a read or a blocking reserve is holding up later requests.
@@ -354,20 +375,41 @@ class OrderedChannel(CommandQueue):
     def _start_command(self, argument: tuple[Command, int], done: Done) -> None:
         """Queue a command for the next batch, ahead of any requests that have not started."""
         command, size = argument
-        if type(command) is Reserve and command.timeout_ms != 0:
+        reserve = self._prepare(command) if type(command) in _PREPARED_COMMANDS else None
+        self._awaiting_reply.append((done, size, reserve))
+        self.queued.append(reserve or command)
+        self._gateway.enqueue(self)
+
+    def _prepare(self, command: Command) -> Reserve | ReserveJob | Perform | None:
+        """Record the effect of a command on this channel. If it reserves jobs, return it."""
+        if type(command) is Reserve:
             if self._is_input_closed:
-                command = Reserve(self.number, 0)
-            else:
-                self._is_blocked = True
-        elif type(command) is Watch:
-            self.watched = min(self.watched + 1, MAX_WATCHED_TUBES)
-        elif type(command) is Perform and type(command.what) is operations.Reserve:
+                return Reserve(self.number, 0)
+            self._is_blocked |= command.timeout_ms != 0
+            return command
+        if type(command) is Perform and type(command.what) is operations.Reserve:
             assert not self._is_input_closed, "only the line protocol supports a half-close"
             self._is_blocked = command.what.timeout_ms != 0
             self.watched = max(self.watched, len(command.what.tubes))
-        self._awaiting_reply.append((done, size))
-        self.queued.append(command)
-        self._gateway.enqueue(self)
+            return command
+        if type(command) is Watch:
+            self.watched = min(self.watched + 1, MAX_WATCHED_TUBES)
+        return command if type(command) is ReserveJob else None
+
+    def repeat_reserve(self, reply: Reply) -> Reply | None:
+        """Repeat the oldest pending command, unless later commands would overtake it."""
+        done, size, reserve = self._awaiting_reply[0]
+        if type(reserve) is ReserveJob:
+            return NotFound()
+        if len(self._awaiting_reply) > 1:
+            return TimedOut() if type(reply) is Reserved else reply
+        self._awaiting_reply.clear()
+        if type(reserve) is Perform and type(reserve.what) is operations.Reserve:
+            self._start_command((Perform(self.number, to_repeated(reserve.what)), size), done)
+        else:
+            assert type(reserve) is Reserve, "only a reserve receives jobs"
+            self._start_command((to_repeated(reserve), size), done)
+        return None
 
     def _start_read(
         self, argument: tuple[Query, Callable[[StateMachine], int]], done: Done
@@ -381,7 +423,7 @@ class OrderedChannel(CommandQueue):
 
     def reply_received(self, reply: Reply, index: int) -> None:
         """Process the reply to the oldest pending command."""
-        done, size = self._awaiting_reply.popleft()
+        done, size, _ = self._awaiting_reply.popleft()
         self._count_bytes(-size)
         self._is_blocked = self._is_blocked and bool(self._awaiting_reply)
         if type(reply) is Watching and not self._awaiting_reply:

@@ -8,7 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.node.gateway.ordered_channel import ChannelState, CommandQueue, SessionOwner, size_of
+from msgspec.structs import replace
+
+from raftd.node.gateway.ordered_channel import (
+    ChannelState,
+    CommandQueue,
+    SessionOwner,
+    size_of,
+    to_repeated,
+)
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.commands import Attach, AttachAs, Detach, SessionRequest
@@ -33,6 +41,8 @@ class SessionChannel(CommandQueue):
         self._on_reply = on_reply
         #: Sizes of pending requests, by id.
         self._sizes: dict[int, int] = {}
+        #: The pending reserves that have not been cancelled, by id.
+        self._reserves: dict[int, SessionRequest] = {}
 
     def attach(self, token: bytes, name: str) -> None:
         """Attach to the session with this token, authenticating with `login`."""
@@ -64,7 +74,19 @@ class SessionChannel(CommandQueue):
         size = size_of(command)
         self._sizes[id] = size
         self._count_bytes(size)
+        if type(operation) is operations.Reserve:
+            self._reserves[id] = command
+        elif self._reserves and type(operation) is operations.Cancel:
+            self._reserves.pop(operation.ask, None)
         self._queue(command)
+
+    def repeat_reserve(self, reply: r.Reply) -> r.Reply | None:
+        """Repeat the request, which then reserves other jobs (`jobs/handlers/requests.py`)."""
+        request = self._reserves.get(reply.id) if type(reply) is r.RequestReply else None
+        if request is None or type(request.what) is not operations.Reserve:
+            return reply
+        self._queue(replace(request, what=to_repeated(request.what)))
+        return None
 
     def _queue(self, command: Attach | AttachAs | SessionRequest) -> None:
         if self.state is ChannelState.NEW:
@@ -84,6 +106,8 @@ class SessionChannel(CommandQueue):
         """
         if isinstance(reply, r.RequestReply):
             self._count_bytes(-self._sizes.pop(reply.id, 0))
+            if self._reserves:
+                self._reserves.pop(reply.id, None)
             self._on_reply(reply.id, reply.reply, index)
         elif isinstance(reply, r.Attached | r.TakenOver | r.NotAuthorized):
             self._on_reply(0, reply, index)

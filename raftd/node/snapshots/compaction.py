@@ -24,6 +24,7 @@ from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
 from raftd.limits import SNAPSHOT_LOG_BYTES, TICK_MS
 from raftd.node.bodies.copies import BodyCopies
+from raftd.node.bodies.repair import BodyRepair
 from raftd.node.bodies.writer import BodyWriter
 from raftd.node.snapshots.backups import Backups, OnBackup
 from raftd.node.snapshots.disk_space import DiskSpaceMonitor
@@ -31,6 +32,7 @@ from raftd.node.snapshots.idle import IdleCheck
 from raftd.node.state import NodeState
 from raftd.raft.messages import Entry, InstallSnapshot, Snapshot, total_bytes
 from raftd.raft.ready import ChunkFetch, EntriesFetch
+from raftd.schema.levels import VERSION_0_4_LEVEL
 from raftd.storage.bodies import BodyFile
 from raftd.storage.snapshots import Meta
 
@@ -80,9 +82,9 @@ class Compaction:
         self._space = DiskSpaceMonitor(
             config.min_free_disk_bytes, store.segment_bytes, node.machine.is_disk_space_low, on_note
         )
-        self._bodies = BodyWriter(
-            node, copies, self._space.reserved_bytes // 2, run_guarded, on_note
-        )
+        self._bodies = BodyWriter(node, copies.reader, self._space.reserved_bytes // 2, run_guarded)
+        run_later = partial(clock.callLater, 0, run_guarded)
+        self.repair = BodyRepair(node, copies, self._bodies, run_later, on_note)
         self._idle = IdleCheck(node.machine, config.limits.snapshot_min_bytes)
         self._backups = Backups(config.limits)
         self.is_taking = False
@@ -219,12 +221,7 @@ class Compaction:
     def _is_due(self) -> bool:
         if self._retry_tick is not None:
             return self._raft.tick_count >= self._retry_tick
-        # A snapshot with a damaged file cannot be sent, so replace it once its jobs have moved.
-        damaged = self._store.bodies.damaged
-        if damaged and any(
-            file.number in damaged and file.number not in self._node.machine.bodies.files
-            for file in self._newest_body_files
-        ):
+        if self.repair.is_snapshot_due:
             return True
         freed_bytes, min_bytes = self._bytes_since_regular_snapshot, self._interval_bytes
         if self._raft.tick_count - self._taken_tick >= RECLAIM_TICKS:
@@ -271,6 +268,7 @@ class Compaction:
         self._is_useful = self._is_entry_requested = False
         self._reclaimable_bytes_when_taken = self._reclaimable_bytes
         self._idle.snapshot_taken(machine)
+        self.repair.snapshot_taken()
         if is_due:
             self._bytes_since_regular_snapshot = 0
             self._retry_tick = None
@@ -349,7 +347,7 @@ class Compaction:
         }
         files_in_use = {
             *self._node.machine.bodies.files,
-            *self._copies.files_in_use,
+            *self._copies.reader.files_in_use,
             *(file.number for file in self._incoming.body_files),
         }
         self._snapshots.remove_older(
@@ -380,7 +378,7 @@ class Compaction:
         """Read a chunk of a snapshot returned by `backup`.
 
         Return False if the snapshot is no longer kept, or `offset` is beyond its end. The chunk is
-        empty if the snapshot is damaged.
+        empty after a temporary error. A damaged body file is sent as it is.
         """
         snapshot = self._backups.find(index, self._raft.tick_count)
         if snapshot is None or not 0 <= offset < snapshot.size_bytes:
@@ -401,14 +399,16 @@ class Compaction:
 
     # -- reads for followers ------------------------------------------------------------------
 
-    def fetch(self, fetch: EntriesFetch | ChunkFetch) -> None:
-        """Read evicted entries, or a snapshot chunk for a follower."""
+    def fetch(self, fetch: EntriesFetch | ChunkFetch, peer_level: int) -> None:
+        """Read evicted entries, or a snapshot chunk for a follower with this feature level."""
         if isinstance(fetch, EntriesFetch):
             on_read = partial(self._run_guarded, self._raft.entries_fetched, fetch)
             self._store.fetch_entries(fetch.first, on_read)
         else:
             on_read = partial(self._run_guarded, self._chunk_read, fetch)
-            self._snapshots.fetch(fetch.snapshot, fetch.offset, on_read)
+            # An older follower would request a damaged body file again and again.
+            includes_damaged = peer_level >= VERSION_0_4_LEVEL
+            self._snapshots.fetch(fetch.snapshot, fetch.offset, on_read, includes_damaged)
 
     def _chunk_read(self, fetch: ChunkFetch, data: bytes) -> None:
         if self._raft.replication is not None:
@@ -469,5 +469,6 @@ class Compaction:
         self._raft.installed(snapshot, meta.base, meta.configuration)
         self._purge_index = snapshot.index
         self._backups.taken(snapshot, "", self._raft.tick_count)
+        self.repair.keep_own_copies(machine)
         self.replace_state(machine)
         self._remove_older()

@@ -1,9 +1,10 @@
-"""Checks on the durability of body files and the content of loaded bodies (I43, I44)."""
+"""Checks on the durability of body files and the content of loaded bodies (I43, I44, I54)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Any
+from zlib import crc32
 
 import msgspec
 from msgspec.structs import force_setattr
@@ -13,11 +14,14 @@ from raftd.jobs.model import Job, StoredBody
 from raftd.jobs.state import AddressedReply
 from raftd.node.bodies.reader import OnBody
 from raftd.node.bodies.replies import find_jobs_without_body
+from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.raft.messages import Snapshot
+from raftd.schema.commands import SetAside
+from raftd.schema.replies import Reply
 from raftd.sim.checks.records import RunRecord, require
+from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.sim.environment.process import Process
-from raftd.storage.bodies import BodyFile, body_path, is_intact
-from raftd.storage.filesystem import FileSystem
+from raftd.storage.bodies import BodyFile, body_path
 from raftd.storage.inspect import find_snapshots
 from raftd.storage.snapshots import Meta
 
@@ -55,7 +59,7 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
 
     def checked_load(id: int, body: StoredBody, done: OnBody) -> None:
         def loaded(data: bytes | None) -> None:
-            is_damaged = (node, body.file) in run.damaged_files
+            is_damaged = body.file in run.damaged_files
             require(
                 is_damaged or body.file not in process.store.bodies.damaged,
                 "I43",
@@ -84,7 +88,8 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
                 _check_files(run, node, disk, found.meta.body_files if found.meta else ())
             for number in process.node.machine.bodies.files:
                 require(
-                    disk.exists(body_path(process.store.bodies.directory, number)),
+                    number in run.damaged_files
+                    or disk.exists(body_path(process.store.bodies.directory, number)),
                     "I43",
                     f"node {node} removed a file that contains the body of a job",
                 )
@@ -96,14 +101,79 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
     copies.load = checked_load  # type: ignore[method-assign]
     snapshots.add = checked_add  # type: ignore[method-assign]
     snapshots.remove_older = checked_remove  # type: ignore[method-assign]
+    _record_withheld_jobs(run, process)
 
 
-def _check_files(run: RunRecord, node: int, disk: FileSystem, files: Iterable[BodyFile]) -> None:
+def _record_withheld_jobs(run: RunRecord, process: Process) -> None:
+    """Record the replies that the node changes, which the history check cannot see in the log."""
+    gateway, last_tokens = process.node.gateway, {}
+    submit_own, open_session = gateway.submit_own, gateway.open_session
+
+    def recorded_submit(command: Any) -> None:
+        if isinstance(command, SetAside):
+            run.withheld[process.node_id, command.token] = False
+            last_tokens[command.session] = command.token
+            process.world.count_event("(job set aside)")
+        submit_own(command)
+
+    def recorded_open(on_lost: Callable[[], None]) -> OrderedChannel:
+        channel = open_session(on_lost)
+        repeat_reserve = channel.repeat_reserve
+
+        def recorded_repeat(reply: Reply) -> Reply | None:
+            replacement = repeat_reserve(reply)
+            if replacement is None:  # the reserve is the channel's last command
+                run.withheld[process.node_id, last_tokens[channel.number]] = True
+            return replacement
+
+        channel.repeat_reserve = recorded_repeat  # type: ignore[method-assign]
+        return channel
+
+    gateway.submit_own = recorded_submit  # type: ignore[method-assign]
+    gateway.open_session = recorded_open  # type: ignore[method-assign]
+
+
+def has_intact_copy(run: RunRecord, process: Process, job: Job) -> bool:
+    """Return whether the body of `job`, which is in a state of this process, is undamaged."""
+    if not isinstance(body := job.body, StoredBody):
+        return True
+    file = run.disks[process.node_id].files.get(
+        body_path(process.store.bodies.directory, body.file)
+    )
+    data = file.cached[body.offset : body.offset + body.size_bytes] if file is not None else b""
+    return data.ljust(body.size_bytes, b"\0") == run.find_body(body)
+
+
+def check_copies_kept(run: RunRecord, process: Process, machine: StateMachine) -> None:
+    """Check that `machine`, from a leader's snapshot, does not replace a body by a damaged copy."""
+    old_jobs, damaged = process.node.machine.jobs, process.store.bodies.damaged
+    for job in machine.jobs.values() if damaged else ():
+        old = old_jobs.get(job.id)
+        if old is None or not isinstance(job.body, StoredBody) or job.body.file not in damaged:
+            continue
+        require(
+            run.find_body(old.body) != run.find_body(job.body)
+            or (isinstance(old.body, StoredBody) and old.body.file in damaged),
+            "I54",
+            f"node {process.node_id} gave up its copy of job {job.id} for a damaged file",
+        )
+
+
+def _has_content(disk: MemoryFileSystem, path: str, file: BodyFile) -> bool:
+    image = disk.files.get(path)
+    return image is not None and (len(image.cached), crc32(image.cached)) == (
+        file.size_bytes,
+        file.crc,
+    )
+
+
+def _check_files(
+    run: RunRecord, node: int, disk: MemoryFileSystem, files: Iterable[BodyFile]
+) -> None:
     for file in files:
         path = body_path(f"data/{node}/bodies", file.number)
         require(
-            disk.exists(path)
-            and ((node, file.number) in run.damaged_files or is_intact(disk, path, file)),
+            file.number in run.damaged_files or _has_content(disk, path, file),
             "I43",
             f"node {node} has a snapshot whose body file is missing or not durable",
         )

@@ -24,6 +24,7 @@ from raftd.raft.progress import ReplicationState
 from raftd.raft.quorum import has_majority
 from raftd.schema.levels import CLIENTS_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.sim.checks import Violation, history
+from raftd.sim.checks.damaged_jobs import check_damaged_jobs
 from raftd.sim.checks.limits import check_drains
 from raftd.sim.checks.states import compare_states
 from raftd.sim.environment.process import Process
@@ -103,10 +104,6 @@ class ConvergenceCheck:
         sim.network.heal()
         sim.network.count_copies = self._count_copies
         sim.slow_until_us.clear()
-        if sim.damage.node is not None and sim.checks.configuration.voters == (sim.damage.node,):
-            # The nodes with intact copies have been removed, so an operator must restore the files.
-            for path, offset in sim.damage.flipped_bits:
-                sim.disks[sim.damage.node].flip_bit(path, offset)
         for disk in sim.disks.values():
             disk.clear_faults()
             disk.clear_disk_full()
@@ -487,9 +484,11 @@ class ConvergenceCheck:
             for entry in checks.committed
         ]
         verdict = history.check(
-            entries, self._sim.calls, Model(msgspec.structs.asdict(checks.costs))
+            entries, self._sim.calls, Model(msgspec.structs.asdict(checks.costs)), checks.withheld
         )
         if verdict.problems:
             raise Violation(f"history check failed: {verdict.problems[0]}")
         if not verdict.is_conclusive:
             self._sim.count_event("(inconclusive history: too many unanswered requests)")
+        if checks.damaged_files and self._is_majority(self._alive):
+            check_damaged_jobs(self._sim, list(self._alive.values()))

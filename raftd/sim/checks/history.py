@@ -8,7 +8,7 @@ from a real cluster, where the clients' session numbers are unknown.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -24,6 +24,7 @@ from raftd.sim.model.queue import (
     INSERTED_MANY,
     JOB_TOO_BIG,
     LEAVE,
+    NOT_FOUND,
     OUT_OF_MEMORY,
     PERFORM,
     PUT,
@@ -32,7 +33,11 @@ from raftd.sim.model.queue import (
     RELEASE_SESSIONS,
     REPLIES,
     RESERVE,
+    RESERVE_JOB,
+    RESERVED,
     SESSION_REQUEST,
+    SET_ASIDE,
+    TIMED_OUT,
     TOUCH,
     Model,
 )
@@ -49,7 +54,11 @@ _CONNECTION_COMMANDS = (
     DETACH,
     SESSION_REQUEST,
     RELEASE_SESSIONS,
+    SET_ASIDE,
 )
+
+#: Whether a node has repeated the reserve, for each (node, token) of a job that it has withheld.
+Withheld = Mapping[tuple[int, int], bool]
 
 #: Maximum fraction of unanswered calls in a conclusive history.
 MAX_UNKNOWN = 0.2
@@ -127,7 +136,10 @@ def _command_key(command: list[Any]) -> bytes:
 
 
 def check(
-    entries: Sequence[LogEntry], calls: Iterable[RecordedCall], model: Model | None = None
+    entries: Sequence[LogEntry],
+    calls: Iterable[RecordedCall],
+    model: Model | None = None,
+    withheld: Withheld | None = None,
 ) -> Verdict:
     """Find replies and applied commands that are lost, unrequested, out of order or wrong.
 
@@ -148,6 +160,7 @@ def check(
         entries,
         [call for call in calls if call.is_read and call.replied_at is not None],
         problems,
+        withheld or {},
     )
     _check_requests(model, calls, problems)
     _match_sessions(commands, calls, problems)
@@ -256,8 +269,30 @@ def _split_reply(command: list[Any], reply: list[Any]) -> list[list[Any]]:
     return list(reply[1]) if reply[0] == REPLIES else [reply] * len(command[-1])
 
 
+def _find_tokens(reply: list[Any]) -> list[int]:
+    """Return the tokens of the jobs in the reply to a reserve."""
+    if reply[0] == sessions.REQUEST_REPLY:
+        return _find_tokens(reply[2])
+    if reply[0] == sessions.JOBS:
+        return [job[1] for job in reply[1]]
+    return [reply[3]] if reply[0] == RESERVED else []
+
+
+def _withhold(command: list[Any], reply: list[Any], tokens: list[int]) -> list[Any]:
+    """Return the reply that a client receives if the jobs with these tokens are withheld."""
+    if reply[0] == sessions.REQUEST_REPLY:
+        return [*reply[:2], _withhold(command, reply[2], tokens)]
+    if reply[0] == sessions.JOBS:
+        return [sessions.JOBS, [job for job in reply[1] if job[1] not in tokens]]
+    return [NOT_FOUND if command[0] == RESERVE_JOB else TIMED_OUT]
+
+
 def _replay(
-    model: Model, entries: Sequence[LogEntry], reads: list[RecordedCall], problems: list[str]
+    model: Model,
+    entries: Sequence[LogEntry],
+    reads: list[RecordedCall],
+    problems: list[str],
+    withheld: Withheld,
 ) -> tuple[dict[int, list[_ModelReply]], list[_Command]]:
     """Replay the log through the model and verify the results of `reads`.
 
@@ -265,29 +300,47 @@ def _replay(
     """
     replies_by_index: dict[int, list[_ModelReply]] = defaultdict(list)
     commands: list[_Command] = []
+    # The reserves whose repetition has not been applied, and has not been answered, by session.
+    repeated: dict[tuple[int, int, int], list[Any]] = {}
+    requested: dict[tuple[int, int, int], list[Any]] = {}
     reads = sorted(reads, key=lambda call: call.index, reverse=True)
     for entry in entries:
         while reads and reads[-1].index < entry.index:
             _check_read(model, reads.pop(), problems)
         batches_before = len(model.batches)
         model_replies = model.apply_entry(entry.time_ms, entry.data)
-        replies_by_index[entry.index] = [
-            _ModelReply((node, session), _command_key(single), _key(single_reply))
-            for (node, session, reply), command in zip(
-                model_replies, model.reply_commands, strict=True
-            )
-            for single, single_reply in zip(
-                _split_command(command), _split_reply(command, reply), strict=True
-            )
-        ]
         if len(model.batches) > batches_before:
             tag, node, incarnation, _, batch = msgspec.msgpack.decode(entry.data)
             assert tag == BATCH
-            commands += [
-                _Command(entry.index, (node, incarnation, session), single)
-                for verb, session, *args in batch
-                if verb not in _CONNECTION_COMMANDS and not (verb == TOUCH and args[0] == 0)
-                for single in _split_command([verb, *args])
+            for verb, session, *args in batch:
+                if verb in _CONNECTION_COMMANDS or (verb == TOUCH and args[0] == 0):
+                    continue
+                key = (node, incarnation, session)
+                commands += [
+                    _Command(entry.index, key, repeated.get(key) or single)
+                    for single in _split_command([verb, *args])
+                ]
+                if key in repeated:
+                    requested[key] = repeated.pop(key)
+        for (node, session, reply), command in zip(
+            model_replies, model.reply_commands, strict=True
+        ):
+            key = (node, model.gateways[node][0], session)
+            command = requested.pop(key, command)
+            variants = [reply]
+            if lost := [token for token in _find_tokens(reply) if (node, token) in withheld]:
+                variants.append(_withhold(command, reply, lost))
+                if any(withheld[node, token] for token in lost):
+                    # The node's repetition takes the place of the client's command.
+                    first = next(found for found in reversed(commands) if found.session == key)
+                    commands.remove(first)
+                    repeated[key] = first.command
+            replies_by_index[entry.index] += [
+                _ModelReply((node, session), _command_key(single), _key(single_reply))
+                for variant in variants
+                for single, single_reply in zip(
+                    _split_command(command), _split_reply(command, variant), strict=True
+                )
             ]
     while reads and reads[-1].index <= len(entries):
         _check_read(model, reads.pop(), problems)

@@ -150,8 +150,10 @@ class RunRecord:
         self.digests: dict[int, str] = {}
         #: The content of each body in a file, by file number and offset.
         self.stored_bodies: dict[tuple[int, int], bytes] = {}
-        #: The node and number of each body file that a fault has damaged.
-        self.damaged_files: set[tuple[int, int]] = set()
+        #: The body files that a fault has damaged on any node. A transfer passes the damage on.
+        self.damaged_files: set[int] = set()
+        #: The reservations that a node has withheld from a client (`history.Withheld`).
+        self.withheld: dict[tuple[int, int], bool] = {}
 
     def find_body(self, body: bytes | StoredBody) -> bytes:
         """Return the content of a body, wherever it is."""

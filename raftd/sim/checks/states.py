@@ -28,7 +28,7 @@ from raftd.schema.commands import (
     decode_payload,
 )
 from raftd.sim.checks.access import check_access
-from raftd.sim.checks.bodies import encode_reply, watch_moves
+from raftd.sim.checks.bodies import check_copies_kept, encode_reply, watch_moves
 from raftd.sim.checks.compare import Description, describe_machine, describe_model, difference
 from raftd.sim.checks.limits import check_memory
 from raftd.sim.checks.logs import init_from_snapshot
@@ -181,6 +181,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
         process.world.count_event("(snapshot of the leader installed)")
 
     def checked_replace(machine: StateMachine) -> None:
+        check_copies_kept(run, process, machine)
         replace(machine)
         watch_apply(run, process)
         check_restored_state(run, process)
@@ -217,7 +218,11 @@ def check_backup(run: RunRecord, index: int, data: bytes) -> None:
     offset = len(data) - reader.meta.body_bytes
     for file in reader.meta.body_files:
         is_intact = crc32(data[offset : offset + file.size_bytes]) == file.crc
-        require(is_intact, "I44", f"a backup of entry {index} contains a damaged body file")
+        require(
+            is_intact or file.number in run.damaged_files,
+            "I44",
+            f"a backup of entry {index} contains a wrong body file",
+        )
         offset += file.size_bytes
 
 

@@ -59,10 +59,10 @@ def _to_lists(struct: object) -> Any:
     return msgspec.msgpack.decode(msgspec.msgpack.encode(struct))
 
 
-def _convert_result(result: object) -> Any:
-    """Convert a read result to the model's format."""
+def _convert_result(checks: Checks, result: object) -> Any:
+    """Convert a read result to the model's format. A damaged body counts as its true content."""
     if isinstance(result, Job):
-        return result.body
+        return checks.find_body(result.body)
     return (
         [list(row) if isinstance(row, tuple) else row for row in result]
         if isinstance(result, list)
@@ -474,9 +474,9 @@ class SimClient:
             connection,
             call,
             lambda result: (
-                sorted(_convert_result(result))
+                sorted(_convert_result(self._world.checks, result))
                 if query_fields == ["list-tubes"]
-                else _convert_result(result)
+                else _convert_result(self._world.checks, result)
             ),
         )
         name, *args = query_fields

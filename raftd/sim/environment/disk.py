@@ -15,6 +15,7 @@ from typing import Self
 from raftd.errors import DirectoryLocked
 from raftd.limits import SECTOR_BYTES
 from raftd.storage import records
+from raftd.storage.bodies import BODIES_SUFFIX
 from raftd.storage.filesystem import File
 
 #: Returns whether an unsynced sector survives, given the path and the sector number. Sector -1
@@ -190,6 +191,9 @@ class MemoryFileSystem:
             raise FileNotFoundError(errno.ENOENT, "simulated", path)
         return bytes(self.files[path].cached[offset : offset + size])
 
+    def read_uncached(self, path: str, offset: int, size: int) -> bytes:
+        return self.read_at(path, offset, size)
+
     def size(self, path: str) -> int:
         return len(self.files[path].cached)
 
@@ -263,6 +267,8 @@ class Disk(MemoryFileSystem):
     def __init__(self, sector: int = SECTOR_BYTES) -> None:
         super().__init__(sector)
         self.is_full = False
+        #: Number of the next reads of body files that fail with a temporary error.
+        self.temporary_errors = 0
         #: The size of the disk in bytes, or None for no limit.
         self.capacity: int | None = None
         self._planned_errors: dict[str, BaseException] = {}
@@ -302,6 +308,7 @@ class Disk(MemoryFileSystem):
     def clear_faults(self) -> None:
         """Cancel all planned faults."""
         self._planned_errors.clear()
+        self.temporary_errors = 0
         self._interrupt = None
 
     def _fault(self, operation: str) -> None:
@@ -404,6 +411,17 @@ class Disk(MemoryFileSystem):
         for content in (image.cached, image.durable) if image is not None else ():
             if offset < len(content):
                 content[offset] ^= 1
+
+    def cut_off(self, path: str, size: int) -> None:
+        """Lose the end of a file, or the whole file if `size` is 0."""
+        image = self.files[path] if size else self.files.pop(path)
+        del image.cached[size:], image.durable[size:]
+
+    def read_at(self, path: str, offset: int, size: int) -> bytes:
+        if self.temporary_errors and path.endswith(BODIES_SUFFIX):
+            self.temporary_errors -= 1
+            raise OSError(errno.EMFILE, "simulated")
+        return super().read_at(path, offset, size)
 
     def _damaged(self, path: str, description: str) -> str:
         image = self.files[path]

@@ -10,7 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.sim.faults import clocks, disks, elections, links, membership, processes, snapshots
+from raftd.sim.faults import (
+    bodies,
+    clocks,
+    disks,
+    elections,
+    links,
+    membership,
+    processes,
+    snapshots,
+)
 from raftd.sim.faults.fault import Fault
 from raftd.sim.plan import Event
 from raftd.sim.simulation import Simulation
@@ -37,7 +46,9 @@ _INJECTORS: dict[str, Callable[[Simulation, Fault], bool]] = {
     "full disk": disks.fill,
     "low disk": disks.limit_space,
     "damaged disk": disks.corrupt,
-    "damaged body file": disks.corrupt_body_file,
+    "damaged body file": bodies.damage_file,
+    "damaged copies": bodies.damage_all_copies,
+    "temporary read error": bodies.fail_reads,
     "power loss after a reply": elections.power_off_after_reply,
     "fork": elections.diverge_logs,
     "transfer": membership.transfer_leadership,

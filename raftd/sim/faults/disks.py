@@ -7,7 +7,6 @@ from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults.fault import Fault
 from raftd.sim.faults.processes import crash, power_off_all_except
 from raftd.sim.simulation import Simulation
-from raftd.storage.bodies import BODIES_SUFFIX
 
 _MIN_LOW_DISK_DURATION_MS = 2_000
 _FREE_BYTES = (20_000, 200_000, 2_000_000)
@@ -78,23 +77,6 @@ def corrupt(sim: Simulation, fault: Fault) -> bool:
                 sim.disks[target].interrupt_in(1 + fault.random_values[1] // 4 % 15, power=True)
             return True
     return False
-
-
-def corrupt_body_file(sim: Simulation, fault: Fault) -> bool:
-    """Flip a bit in a body file, on the same voter as all other damage. It may be running."""
-    target = sim.damage.node or fault.node
-    disk = sim.disks[target]
-    paths = sorted(path for path in disk.files if path.endswith(BODIES_SUFFIX) and disk.size(path))
-    if not paths or len(sim.checks.configuration.voters) == 1 or sim.checks.is_changing:
-        return False
-    path = paths[fault.random_values[2] % len(paths)]
-    offset = fault.random_values[3] % disk.size(path)
-    disk.flip_bit(path, offset)
-    sim.damage.node = target
-    sim.damage.flipped_bits.append((path, offset))
-    number = int(path.rpartition("/")[2].removesuffix(BODIES_SUFFIX), 16)
-    sim.checks.damaged_files.add((target, number))
-    return True
 
 
 def damage_log_tail(sim: Simulation, node: int, ms: int) -> None:

@@ -30,6 +30,7 @@ UNDECLARE, ATTACH, DETACH, SESSION_REQUEST, SET_POLICIES, PUT_UNIQUE, REPLAY, SC
     range(19, 27)
 )
 ATTACH_AS, LOG_IN, CHANGE_ACCESS, RELEASE_SESSIONS, PERFORM, PUT_RUN = 27, 28, 30, 31, 32, 33
+SET_ASIDE = 34
 INSERTED, BURIED, USING, WATCHING, NOT_IGNORED, RESERVED, TIMED_OUT = range(1, 8)
 DEADLINE_SOON, DELETED, NOT_FOUND, RELEASED, TOUCHED, KICKED, PAUSED = range(8, 15)
 JOB_TOO_BIG, OUT_OF_MEMORY, DECLARED, INSERTED_MANY, KEY_REUSED, NOT_EMPTY = range(15, 21)
@@ -706,6 +707,10 @@ class Model:
         self.steps += self.cost["command"] * (len(args[-1]) if tag == PUT_RUN else 1)
         if tag == SESSION_REQUEST:
             clients.apply_request(self, node, number, *args)
+            self.drop_unused_tubes()
+            return
+        if tag == SET_ASIDE:
+            clients.set_aside(self, node, number, *args)
             self.drop_unused_tubes()
             return
         if key not in self.sessions and self._is_closing((*key, self.gateways[node][0])):

@@ -32,6 +32,7 @@ CLOSE_PARENTS, DELETE_AND_PUT = 27, 28
 NOT_FOUND, KICKED, ATTACHED, TAKEN_OVER, JOBS, SUBSCRIBED, PUSHED = 10, 13, 21, 22, 23, 24, 25
 UNCHANGED_JOBS, TOO_MANY, FLOWING, ENDED, REQUEST_REPLY = 26, 27, 28, 29, 30
 SESSION_REQUEST = 22
+DAMAGE_ERROR = "the body is damaged on disk, and no connected node has an intact copy"
 
 _MAX_REPLIES = 1_024
 _MAX_WAITING = 128
@@ -173,7 +174,7 @@ def apply_request(
     if id <= session["last"]:
         is_stored = id in session["answers"] and operation[0] != RESERVE
         if refusal is None or (is_stored and model.level >= _REPEAT_LEVEL):
-            _repeat_reply(model, session, id)
+            _repeat_reply(model, session, id, operation)
         else:
             _send_reply(model, session, id, refusal)
         return
@@ -237,7 +238,7 @@ def _steps(model: Model, operation: list[Any]) -> int:
     return len(args[0]) * int(cost["command"]) if tag in _JOB_OPERATIONS else 0
 
 
-def _repeat_reply(model: Model, session: Session, id: int) -> None:
+def _repeat_reply(model: Model, session: Session, id: int, operation: list[Any]) -> None:
     for wait in session["waits"]:
         if wait["request_id"] == id and not wait["subscription"]:
             if wait["suspended"]:
@@ -250,9 +251,43 @@ def _repeat_reply(model: Model, session: Session, id: int) -> None:
         reply = [JOBS, session["unconfirmed_reserves"][id]]
     if reply is None:
         reply = [TOO_MANY]
+    elif reply[0] == JOBS and operation[0] == RESERVE and _are_set_aside(model, reply[1]):
+        session["answers"].pop(id, None)
+        session["unconfirmed_reserves"].pop(id, None)
+        reply = _reserve(model, session, id, *operation[1:])
+        if reply is None:
+            return
+        jobs = reply[1] if reply[0] == JOBS else []
+        session["unconfirmed_reserves"][id] = [(job[0], job[1]) for job in jobs]
     elif reply[0] == JOBS:
         reply = [JOBS, _find_still_reserved(model, session, reply[1])]
     _send_reply(model, session, id, reply)
+
+
+def _are_set_aside(model: Model, held: list[tuple[int, int]]) -> bool:
+    buried = {(job["id"], job["token"]) for job in model.in_state("buried")}
+    return model.level >= capacity.LEVEL and bool(held) and buried.issuperset(held)
+
+
+def set_aside(model: Model, node: int, number: int, id: int, token: int, request_id: int) -> None:
+    """Bury a job that a node has withheld, and refund the credit of its subscription."""
+    job = model.jobs.get(id)
+    if job is not None and job["token"] == token and job["state"] != "buried":
+        job["buries"] += job["state"] == "reserved"
+        _keep_error(model, job, DAMAGE_ERROR)
+        if not tracking.remove_if_cancelled(model, job):
+            model.bury(job)
+    if (session := attached(model, node, number)) is None:
+        return
+    for wait in session["waits"]:
+        tokens = [pushed[1] for pushed in wait["unconfirmed"]]
+        if wait["request_id"] == request_id and not wait["suspended"] and token in tokens:
+            was_served = can_receive_jobs(wait)
+            wait["unconfirmed"][tokens.index(token)] = (id, 0, 0)
+            wait["credit"] += 1
+            if not was_served:
+                _serve_now(model, session, wait)
+            return
 
 
 def _send(model: Model, session: Session, reply: list[Any], operation: list[Any]) -> None:
@@ -618,6 +653,10 @@ def _cancel_job(model: Model, key: tuple[int, int], id: int) -> Any:
 
 def _keep_failure(model: Model, job: Job, error: str, traceback: str = "") -> None:
     tracking.record_failure(model, job, error, traceback)
+    _keep_error(model, job, error)
+
+
+def _keep_error(model: Model, job: Job, error: str) -> None:
     if error:
         model.errors[job["id"]] = error[:_MAX_ERROR]
         if model.is_memory_low and capacity.count_error_bytes(model.errors) > model.max_error_bytes:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftd.jobs.handlers import damage
 from raftd.node.bodies import reader
+from raftd.node.bodies.repair import BodyRepair
 from raftd.node.bodies.replies import HeldReplies, find_jobs_without_body
 from raftd.node.snapshots.compaction import Compaction
 from raftd.sim.mutants.registry import mutant
+from raftd.storage import bodies
 from raftd.storage.bodies import BodyFile, BodyFileWriter
 from raftd.storage.incoming import IncomingSnapshot
+from raftd.storage.snapshots import Snapshots
 
 
 @mutant("body file deleted while a snapshot needs it", Compaction, "_remove_older")
@@ -46,6 +50,37 @@ def _replies_reordered(original: Any) -> Any:
         if find_jobs_without_body(reply):
             original(self, channel, reply, send)
         else:
-            send()
+            send(reply)
 
     return deliver
+
+
+@mutant("damaged body file not sent", Snapshots, "fetch")
+def _damaged_file_not_sent(original: Any) -> Any:
+    return lambda self, snapshot, offset, done, *_: original(self, snapshot, offset, done, False)
+
+
+@mutant("own copy replaced by a damaged one", BodyRepair, "keep_own_copies")
+def _own_copy_replaced(original: Any) -> Any:
+    return lambda self, machine: self.restart()
+
+
+@mutant("damaged job closes its connection", HeldReplies, "_set_aside")
+def _connection_closed(original: Any) -> Any:
+    return lambda self, channel, held, job: self._gateway.abandon(channel)
+
+
+@mutant("damaged job keeps the credit of its subscription", damage, "_refund_credit")
+def _credit_not_refunded(original: Any) -> Any:
+    return lambda queue, wait, command: None
+
+
+@mutant("temporary read error taken for damage", bodies, "read_padded")
+def _temporary_error_is_damage(original: Any) -> Any:
+    def read_padded(read: Any, path: str, offset: int, size: int) -> Any:
+        try:
+            return original(read, path, offset, size)
+        except OSError:
+            return bytes(size)
+
+    return read_padded

@@ -85,7 +85,7 @@ function details(job, view) {
     job.failed_attempts.length > 0 && [h("h2", {}, "Last failed attempts"), failures(job)],
     headers.length > 0 && [h("h2", {}, "Headers"), facts(headers)],
     h("h2", {}, "Body"),
-    body(job, view),
+    job.is_damaged ? quiet("The body is damaged, and cannot be shown.") : body(job, view),
   ];
 }
 

@@ -65,9 +65,9 @@ export const excerpt = (text, props) => (
 const EXCERPT_CHARACTERS = 200;
 
 // The start of a body or a result. If it is binary, or too large to load, its size is shown.
-export function bodyExcerpt({ body, base64, size_bytes: bytes }) {
+export function bodyExcerpt({ body, base64, size_bytes: bytes, is_damaged: isDamaged }) {
   if (!body) {
-    const words = [base64 && "binary", bytes !== undefined && size(bytes)];
+    const words = [isDamaged && "damaged", base64 && "binary", bytes !== undefined && size(bytes)];
     return h("span", { class: "none" }, words.filter(Boolean).join(", ") || "empty");
   }
   const hasMore = body.length > EXCERPT_CHARACTERS;

@@ -9,10 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import chain, islice
-from typing import Annotated, Any, cast
+from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
-from msgspec.structs import replace
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobState
@@ -32,6 +31,7 @@ from raftd.limits import (
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
+from raftd.server.native.reads import describe_job
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange, has_missed
 from raftd.web.http.problems import Rejected
@@ -39,6 +39,7 @@ from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
 from raftd.wire.checks import MAX_TUBES_PER_REQUEST
+from raftd.wire.client import JobInfo
 from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64
 
@@ -192,9 +193,9 @@ class History(Struct):
 
 
 class _PeekedJob(Struct):
-    """The result of a query for a job. The node loads the body of `job`, which is a copy."""
+    """The result of a query for a job. The node loads the body of `job`."""
 
-    job: Job
+    job: JobInfo
     view: s.JobView
 
 
@@ -317,11 +318,11 @@ class JobApi(QueueApi):
             job = find(machine, now_ms)
             if job is None or not request.permissions.can_read(job.tube.name):
                 raise Rejected("no-such-job")
-            view = s.job_view(machine, job, now_ms, request.permissions.readable)
-            return _PeekedJob(replace(job), view)
+            arguments = machine, job, now_ms, request.permissions.readable
+            return _PeekedJob(describe_job(*arguments), s.job_view(*arguments))
 
         peeked: _PeekedJob = await self._read(request, query)
-        return replace(peeked.view, **s.body_fields(cast(bytes, peeked.job.body)))
+        return s.with_body(peeked.view, peeked.job)
 
     @route(
         "DELETE",

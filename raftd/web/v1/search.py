@@ -8,7 +8,6 @@ from itertools import islice
 from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
-from msgspec.structs import replace
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobState, StoredBody, Tube
@@ -141,11 +140,6 @@ def _describe_with_bodies(
     return described
 
 
-def _with_body(view: s.JobView, body: bytes) -> s.JobView:
-    """Return the view with its body, or with the start of its body."""
-    return replace(view, **s.body_fields(body, is_cut_off=len(body) < view.size_bytes))
-
-
 class SearchApi(QueueApi):
     """Endpoints that list jobs."""
 
@@ -173,9 +167,10 @@ class SearchApi(QueueApi):
 
         scanned = MAX_COUNTED_JOBS if page.state == "reserved" else page.limit
         loaded: JobsFound = await self._read(request, query, lambda machine: scanned)
-        bodies = {job.id: job.body[: page.body_bytes] for job in loaded.jobs}
+        infos = {info.id: info for info in loaded.jobs}
         listed.jobs = [
-            _with_body(view, bodies[view.id]) if view.id in bodies else view for view in listed.jobs
+            s.with_body(view, infos[view.id], page.body_bytes) if view.id in infos else view
+            for view in listed.jobs
         ]
         return listed
 
@@ -209,5 +204,5 @@ class SearchApi(QueueApi):
             # A job can change while bodies are read from disk.
             if job and (job.tube.name, job.state.name.lower()) == (info.tube, info.state):
                 view = s.job_view(machine, job, now_ms, readable)
-                views.append(view if body_bytes == 0 else _with_body(view, info.body))
+                views.append(view if body_bytes == 0 else s.with_body(view, info))
         return Matches(views, found.after, not found.is_done)

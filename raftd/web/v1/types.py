@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Annotated, Any, Literal, cast
 
 from msgspec import UNSET, Meta, Struct, UnsetType
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, JobState
@@ -20,7 +20,7 @@ from raftd.limits import MAX_GROUP_LENGTH, MAX_UNIQUE_KEY_LENGTH
 from raftd.node.monitoring import job_events
 from raftd.schema.policy import DeadReason
 from raftd.server.native.reads import describe_job
-from raftd.wire.client import WaitReason
+from raftd.wire.client import JobInfo, WaitReason
 from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64, ScheduleName
 
@@ -162,7 +162,8 @@ class JobView(Struct):
     `unique`, `group`: the unique key and the group, or empty. `parent`: null unless the job is a
     child that is dead or has not ended. `children`: null unless it is a parent. `waits_for`:
     `group` for a ready job that is blocked, `children` or `predecessor` for a delayed job that
-    waits for other jobs, or empty.
+    waits for other jobs, or empty. `is_damaged`: present if the body is left out because no
+    connected node has an intact copy.
     """
 
     id: JobId
@@ -205,6 +206,7 @@ class JobView(Struct):
     waits_for: WaitReason
     body: str | UnsetType = UNSET
     base64: Base64 | UnsetType = UNSET
+    is_damaged: bool | UnsetType = UNSET
 
 
 class TubeView(Struct):
@@ -298,6 +300,14 @@ def body_fields(body: bytes, is_cut_off: bool = False) -> dict[str, Any]:
         return {"body": _Utf8Decoder().decode(body) if is_cut_off else body.decode()}
     except UnicodeDecodeError:
         return {"base64": body}
+
+
+def with_body(view: JobView, info: JobInfo, max_bytes: int | None = None) -> JobView:
+    """Return the view with the body that the node has loaded into `info`, or with its start."""
+    if info.is_damaged:
+        return replace(view, is_damaged=True, error=info.error)
+    body = info.body[:max_bytes]
+    return replace(view, **body_fields(body, is_cut_off=len(body) < view.size_bytes))
 
 
 def children_view(machine: StateMachine, id: int) -> Children | None:

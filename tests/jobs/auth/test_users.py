@@ -442,6 +442,7 @@ def test_all_commands_and_operations_have_a_transition():
         c.Detach,
         c.SessionRequest,
         c.ReleaseSessions,
+        c.SetAside,
     }
     assert not TRANSITIONS.keys() & TRANSLATIONS.keys()
     assert {*TRANSITIONS, *TRANSLATIONS, *of_sessions} == {

@@ -9,7 +9,9 @@ import msgspec
 from raftd.limits import Limits
 from raftd.schema import commands as c
 from raftd.schema import replies as r
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim.cluster import SimCluster
+from raftd.storage.bodies import body_path
 from tests.node.harness import Client
 
 BODY_BYTES = 1_000
@@ -38,9 +40,19 @@ def put(cluster: SimCluster, jobs: int, node: int = 1) -> None:
     cluster.run(100)
 
 
-def with_backlog(jobs: int, nodes: int = 3, log: list[str] | None = None) -> SimCluster:
-    cluster = SimCluster(nodes, limits=SMALL, log=(log if log is not None else []).append)
-    cluster.config = msgspec.structs.replace(cluster.config, snapshot_log_bytes=20_000)
+def with_backlog(
+    jobs: int,
+    nodes: int = 3,
+    log: list[str] | None = None,
+    level: int = FEATURE_LEVEL,
+    **limits: int,
+) -> SimCluster:
+    cluster = SimCluster(
+        nodes,
+        limits=msgspec.structs.replace(SMALL, **limits),
+        log=(log if log is not None else []).append,
+    )
+    cluster.config = msgspec.structs.replace(cluster.config, snapshot_log_bytes=20_000, level=level)
     cluster.start()
     assert cluster.run(5_000, lambda: cluster[1].machine.level > 0)
     put(cluster, jobs)
@@ -65,6 +77,21 @@ def reserve_all(cluster: SimCluster, node: int) -> dict[int, bytes]:
     client.session.close()
     cluster.run(100)
     return {reply.id: reply.body for reply in client.results}
+
+
+def damage(cluster: SimCluster, node: int, id: int) -> str:
+    """Flip a bit in the body of a job, and return the path of its file."""
+    stored = cluster[node].machine.jobs[id].body
+    path = body_path(f"data/{node}/bodies", stored.file)
+    cluster.disks[node].flip_bit(path, stored.offset + 7)
+    return path
+
+
+def restart(cluster: SimCluster, *nodes: int) -> None:
+    for node in nodes:
+        cluster.crash(node)
+    cluster.start(*nodes)
+    cluster.run(2_000)
 
 
 def expected(ids) -> dict[int, bytes]:

@@ -1,21 +1,24 @@
-"""A damaged body is never delivered or dropped."""
+"""A node repairs its damaged body files with the copies of other nodes."""
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 
-from raftd.errors import CorruptionError
-from raftd.storage.bodies import body_path
-from tests.node.bodies.harness import delete, expected, files, reserve_all, with_backlog
+from raftd.jobs.model import JobState
+from raftd.schema import replies as r
+from tests.node.bodies.harness import (
+    body,
+    damage,
+    delete,
+    expected,
+    files,
+    reserve_all,
+    restart,
+    with_backlog,
+)
 from tests.node.harness import Client, follower
-
-
-def damage(cluster, node: int, id: int) -> str:
-    """Flip a bit in the body of a job, and return the path of its file."""
-    stored = cluster[node].machine.jobs[id].body
-    path = body_path(f"data/{node}/bodies", stored.file)
-    cluster.disks[node].flip_bit(path, stored.offset + 7)
-    return path
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
@@ -39,27 +42,117 @@ def test_job_is_served_from_another_node_and_the_file_is_replaced(is_removed):
     assert cluster[node].store.bodies.damage_count == 0
 
 
-def test_job_without_an_intact_copy_stays_until_it_is_deleted():
+def test_file_stays_until_its_job_without_an_intact_copy_is_deleted():
     log: list[str] = []
     cluster = with_backlog(40, nodes=1, log=log)
     path = damage(cluster, 1, 1)
-    client = Client(cluster, 1)
-    client.reserve()
-    cluster.run(3_000)
-    assert client.lost
-    assert client.results == []
-    assert sum("cannot deliver job 1:" in line for line in log) == 1
-    assert cluster[1].machine.counts.ready == 40
+    Client(cluster, 1).reserve()
+    cluster.run(10_000)
+    assert sum("no connected node has an intact copy of job 1 " in line for line in log) == 1
+    restart(cluster, 1)
+    assert cluster[1].repair.lost_ids == [1]
+    assert path in files(cluster, 1)
 
     delete(cluster, [1])
     assert cluster.run(3_000, lambda: path not in files(cluster, 1))
+    assert all(name.endswith(".bodies") for name in files(cluster, 1))
+    assert cluster[1].repair.lost_ids == []
     assert reserve_all(cluster, 1) == expected(range(2, 41))
 
 
-def test_node_does_not_start_without_a_body_file_of_its_snapshot():
+@pytest.mark.parametrize("missing_bytes", [1, None])
+def test_nodes_start_with_different_short_or_missing_files_and_repair_them(missing_bytes):
+    cluster = with_backlog(40)
+    paths = {node: damage(cluster, node, id) for node, id in [(1, 3), (2, 15)]}
+    for node in 1, 2, 3:
+        cluster.crash(node)
+    for node, path in paths.items():
+        disk = cluster.disks[node]
+        disk.cut_off(path, disk.size(path) - missing_bytes if missing_bytes else 0)
+    cluster.start(1, 2)
+    cluster.run(5_000)
+    for node, path in paths.items():
+        assert not cluster[node].store.bodies.damaged
+        assert path not in files(cluster, node)
+    restart(cluster, 1, 2)
+    for node in paths:
+        assert reserve_all(cluster, node) == expected(range(1, 41))
+        assert cluster[node].store.bodies.damage_count == 0
+
+
+def test_single_node_with_a_missing_file_recovers_its_jobs_when_the_file_is_put_back():
     cluster = with_backlog(40, nodes=1)
-    path = damage(cluster, 1, 1)
+    disk, path = cluster.disks[1], damage(cluster, 1, 1)
     cluster.crash(1)
-    cluster.disks[1].truncate(path, 100)
-    with pytest.raises(CorruptionError, match=f"{path}: the file is missing or does not have"):
-        cluster.start(1)
+    disk.flip_bit(path, 7)
+    image = disk.files.pop(path)
+    cluster.start(1)
+    cluster.run(2_000)
+    assert cluster[1].repair.lost_ids[:2] == [1, 2]
+
+    disk.files[path] = image
+    assert cluster.run(5_000, lambda: not cluster[1].repair.lost_ids)
+    assert reserve_all(cluster, 1) == expected(range(1, 41))
+
+
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.ENOMEM])
+def test_temporary_error_is_retried_and_is_not_damage(code, monkeypatch):
+    log: list[str] = []
+    cluster = with_backlog(40, nodes=1, log=log)
+    client = Client(cluster, 1)
+
+    def fail(path, offset, size):
+        raise OSError(code, "no resources")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.disks[1], "read_at", fail)
+        client.reserve()
+        cluster[1].scrub.start()
+        cluster.run(5_000)
+    assert sum("no resources; retrying" in line for line in log) == 1
+    assert cluster.run(2_000, lambda: client.results and not cluster[1].scrub.report().is_running)
+    assert client.results[0].body == body(1)
+    assert cluster[1].store.bodies.damage_count == 0
+
+
+def test_bad_sector_costs_only_the_jobs_in_it(monkeypatch):
+    cluster = with_backlog(40, nodes=1)
+    disk, bad_path = cluster.disks[1], damage(cluster, 1, 1)
+    disk.flip_bit(bad_path, 7)
+    read_at = disk.read_at
+
+    def read(path, offset, size):
+        if path == bad_path and offset < 8_192 and offset + size > 4_096:
+            raise OSError(errno.EIO, "bad sector")
+        return read_at(path, offset, size)
+
+    monkeypatch.setattr(disk, "read_at", read)
+    cluster[1].scrub.start()
+    assert cluster.run(3_000, lambda: not cluster[1].scrub.report().is_running)
+    assert cluster[1].repair.lost_ids == [5, 6, 7, 8, 9]
+
+
+def test_node_that_is_cut_off_does_not_give_up_on_a_job():
+    cluster = with_backlog(40)
+    node = follower(cluster)
+    damage(cluster, node, 1)
+    found = []
+    cluster.partition({node}, {1, 2, 3} - {node})
+    cluster[node].body_copies.load(1, cluster[node].machine.jobs[1].body, found.append)
+    assert not cluster.run(4_000, lambda: bool(found))
+    cluster.heal()
+    assert cluster.run(4_000, lambda: found == [body(1)])
+
+
+def test_peer_that_does_not_reply_delays_only_the_first_job():
+    cluster = with_backlog(40)
+    silent = follower(cluster)
+    for node in {1, 2, 3} - {silent}:
+        for id in 1, 2, 3:
+            damage(cluster, node, id)
+    cluster.processes[silent].stop()
+    client = Client(cluster, cluster.leader)
+    client.reserve()
+    assert cluster.run(4_000, lambda: bool(client.results))
+    assert client.results == [r.Reserved(4, body(4), 4)]
+    assert cluster[cluster.leader].machine.jobs[3].state is JobState.BURIED

@@ -5,16 +5,26 @@ from __future__ import annotations
 import pytest
 
 from raftd.raft.messages import InstallSnapshot
-from raftd.storage.bodies import body_path
-from tests.node.bodies.harness import BODY_BYTES, expected, files, put, reserve_all, with_backlog
+from raftd.schema.levels import FEATURE_LEVEL
+from tests.node.bodies.harness import (
+    BODY_BYTES,
+    damage,
+    delete,
+    expected,
+    files,
+    put,
+    reserve_all,
+    restart,
+    with_backlog,
+)
 from tests.node.harness import follower
 
 JOBS = 100
 
 
-def behind():
+def behind(level: int = FEATURE_LEVEL):
     """Return a cluster, a stopped follower that needs a snapshot, and the sizes of sent chunks."""
-    cluster = with_backlog(0)
+    cluster = with_backlog(0, level=level)
     node = follower(cluster)
     cluster.crash(node)
     put(cluster, JOBS, cluster.leader)
@@ -58,11 +68,55 @@ def test_body_file_that_is_corrupted_on_its_way_is_sent_again():
     check_caught_up(cluster, node, JOBS)
 
 
-def test_leader_repairs_a_damaged_file_instead_of_sending_it():
+def test_follower_fetches_the_body_that_was_damaged_in_the_leaders_snapshot():
     cluster, node, _ = behind()
-    leader = cluster.leader
-    stored = cluster[leader].machine.jobs[1].body
-    cluster.disks[leader].flip_bit(body_path(f"data/{leader}/bodies", stored.file), stored.offset)
+    damage(cluster, cluster.leader, 1)
+    cluster.start(node)
+    assert cluster.run(10_000, lambda: len(cluster[node].machine.jobs) == JOBS)
+    cluster.run(3_000)
+    assert not any(cluster[member].store.bodies.damaged for member in (1, 2, 3))
+    assert reserve_all(cluster, node) == expected(range(1, JOBS + 1))
+
+
+def test_older_follower_is_not_sent_a_damaged_file():
+    cluster, node, _ = behind(level=8)
+    damage(cluster, cluster.leader, 1)
     cluster.start(node)
     check_caught_up(cluster, node, JOBS)
-    assert cluster[leader].store.bodies.damage_count == 1
+    assert cluster[cluster.leader].store.bodies.damage_count == 1
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_leader_with_a_flipped_bit_and_a_follower_that_needs_a_snapshot_commit(is_deleted):
+    cluster, node, _ = behind()
+    leader = cluster.leader
+    (gone,) = {1, 2, 3} - {leader, node}
+    damage(cluster, leader, 1)
+    if is_deleted:
+        delete(cluster, [1], leader)
+    cluster.crash(gone)
+    cluster.start(node)
+    assert cluster.run(10_000, lambda: cluster[node].machine.last_id == JOBS)
+    put(cluster, 1, node)
+    restart(cluster, node)
+    assert cluster[node].repair.lost_ids == ([] if is_deleted else [1])
+
+    cluster.start(gone)
+    assert cluster.run(5_000, lambda: not cluster[node].store.bodies.damaged)
+    assert reserve_all(cluster, node) == expected(range(1 + is_deleted, JOBS + 2))
+
+
+def test_follower_keeps_the_last_intact_copy_when_it_installs_a_snapshot():
+    cluster = with_backlog(30)
+    leader, node = cluster.leader, follower(cluster)
+    (gone,) = {1, 2, 3} - {leader, node}
+    cluster.crash(node)
+    put(cluster, JOBS, leader)
+    cluster.crash(gone)
+    damage(cluster, leader, 1)
+    cluster[leader].body_copies.search = lambda *_: None  # the transfer overtakes the repair
+    cluster.start(node)
+    assert cluster.run(10_000, lambda: cluster[node].machine.last_id == 30 + JOBS)
+    cluster.run(2_000)
+    restart(cluster, node)
+    assert reserve_all(cluster, node) == expected(range(1, 31 + JOBS))
