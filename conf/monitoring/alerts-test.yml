@@ -88,6 +88,8 @@ tests:
     input_series:
       - {series: 'raftd_puts_refused{cluster="a", instance="1"}', values: '0x40 1x40'}
       - {series: 'raftd_puts_refused{cluster="a", instance="2"}', values: '0x40 1x40'}
+      - {series: 'raftd_lost_jobs{cluster="a", instance="1"}', values: '0x36 2x3 2x40'}
+      - {series: 'raftd_lost_jobs{cluster="a", instance="2"}', values: '0x40 1x40'}
       - {series: 'raftd_elections_total{cluster="a", instance="1"}', values: '1x40 1+0.4x40'}
       - {series: 'raftd_elections_total{cluster="a", instance="2"}', values: '1x40 1+0.4x40'}
       - series: 'raftd_refusals_total{cluster="a", instance="1", reason="failed-login"}'
@@ -114,6 +116,7 @@ tests:
         eval_time: 80m
         exp_samples:
           - {labels: '{alertname="RaftdPutsRefused", cluster="a"}', value: 1}
+          - {labels: '{alertname="RaftdJobsLost", cluster="a"}', value: 1}
           - {labels: '{alertname="RaftdElections", cluster="a"}', value: 1}
           - {labels: '{alertname="RaftdLoginsFail", cluster="a"}', value: 1}
           - {labels: '{alertname="RaftdQueueGrows", cluster="a"}', value: 1}

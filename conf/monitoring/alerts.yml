@@ -125,6 +125,15 @@ groups:
           description: >-
             The node repairs it with the copies of other nodes. Check its disk
             (see `raftd docs operations troubleshooting`).
+      - alert: RaftdJobsLost
+        expr: max by (job, cluster) (raftd_lost_jobs) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} jobs have no intact body on any connected node"
+          description: >-
+            Start the nodes that are down. `raftd scrub` lists the jobs
+            (see `raftd docs operations troubleshooting`).
       - alert: RaftdPutsRefused
         expr: max by (job, cluster) (raftd_puts_refused) == 1
         labels: {severity: critical}

@@ -5,7 +5,7 @@ contains no rules of the queue. The packages group the commands by topic:
 
 - `jobs`: putting, reserving, finding and changing jobs
 - `queue`: tubes, schedules, workers and the console
-- `cluster`: running a node, status, members and the leader
+- `cluster`: running a node, status, members, the leader and scrubs
 - `security`: users, tokens, grants, the audit log and certificates
 - `backups`: backup and restore, with encryption and rotation
 - `offline`: inspection and repair of a data directory

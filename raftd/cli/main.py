@@ -11,6 +11,7 @@ from raftd.cli.backups.backup import backup
 from raftd.cli.backups.restore import restore
 from raftd.cli.cluster.leader import leader
 from raftd.cli.cluster.member import member
+from raftd.cli.cluster.scrub import scrub
 from raftd.cli.cluster.serve import serve
 from raftd.cli.cluster.status import status
 from raftd.cli.docs import docs
@@ -86,6 +87,7 @@ class _Main(click.Group):
         status,
         member,
         leader,
+        scrub,
         log,
         backup,
         restore,

@@ -232,12 +232,14 @@ class Node(NodeState):
         self.statuses.request(self.levels.find)
         self.wake()
 
-    def read_backup_chunk(self, index: int, offset: int, done: Callable[[bytes], None]) -> bool:
+    def read_backup_chunk(
+        self, index: int, offset: int, done: Callable[[bytes], None], includes_damaged: bool = True
+    ) -> bool:
         """Read a chunk of the snapshot taken at entry `index`.
 
         Return False if the snapshot is no longer available.
         """
-        return self.compaction.read_backup_chunk(index, offset, done)
+        return self.compaction.read_backup_chunk(index, offset, done, includes_damaged)
 
     def prepare_shutdown(self, done: Callable[[], None]) -> None:
         """Prepare for a graceful shutdown: release line clients' jobs and transfer leadership.

@@ -116,9 +116,13 @@ class NodeCollector(Collector):
         yield _gauge("raftd_body_file_bytes", text, node.store.bodies.size_bytes)
         text = "Body files in which this node has found damage."
         yield _counter("raftd_damaged_body_files", text, node.store.bodies.damage_count)
+        text = "Jobs for which this node has found no intact body on any connected member."
+        yield _gauge("raftd_lost_jobs", text, len(node.repair.lost_ids))
+        text = "Unix time at which this process last checked all of its body files, or 0."
+        yield _gauge("raftd_last_scrub_timestamp_seconds", text, round(node.scrub.completed_s or 0))
         age_s = node.compaction.backup_age_s
         backup_s = 0 if age_s is None else round(time.time() - age_s)
-        text = "Unix time at which this process last served a complete backup, or 0."
+        text = "Unix time at which this process last sent a backup to its end, or 0."
         yield _gauge("raftd_last_backup_timestamp_seconds", text, backup_s)
         text = "Free disk space in the data directory."
         yield _gauge("raftd_disk_free_bytes", text, node.free_bytes)

@@ -162,6 +162,28 @@ class ChunkRequest(_Request, frozen=True, tag=14):
     offset: int
 
 
+class BackupJobRequest(_Request, frozen=True, tag=42):
+    """Request a job whose body is damaged in a backup. The reply is a `JobFound`.
+
+    Unlike `JobRequest`, this needs the same permission as the backup.
+    """
+
+    since = 9
+
+    job: int
+
+
+class ScrubRequest(_Request, frozen=True, tag=41):
+    """Request the progress of the node's check of its body files. The reply is a `ScrubStatus`.
+
+    With `should_start`, the node first starts a pass at full speed, unless one is running.
+    """
+
+    since = 9
+
+    should_start: bool = False
+
+
 class OperationRequest(_Request, frozen=True, tag=20, gc=False):
     """An operation in the session. Request ids increase within a session.
 
@@ -356,6 +378,7 @@ Read = (
     | CountRequest
     | ResultRequest
     | JobRequest
+    | BackupJobRequest
     | UniqueRequest
     | GroupsRequest
     | ChildResultsRequest
@@ -384,6 +407,7 @@ Request = (
     | RemoveMemberRequest
     | BackupRequest
     | ChunkRequest
+    | ScrubRequest
     | ChangeAccessRequest
 )
 
@@ -493,6 +517,25 @@ class BackupReply(_Message, frozen=True, tag=44):
 
 class Chunk(_Message, frozen=True, tag=45):
     data: bytes
+
+
+class ScrubStatus(_Message, frozen=True, tag=66):
+    """The node's current or last pass over its body files, and the repair that follows it.
+
+    `unrepaired_files` are the `damaged_files` that still hold jobs. `lost_jobs` counts the jobs
+    without an intact copy on a connected member, and `lost_ids` lists up to 10,000 of them.
+    """
+
+    since = 9
+
+    is_running: bool
+    read_bytes: int
+    total_bytes: int
+    damaged_files: int
+    repaired_jobs: int
+    unrepaired_files: int
+    lost_jobs: int
+    lost_ids: list[int]
 
 
 class Failed(_Message, frozen=True, tag=41):
@@ -860,6 +903,7 @@ NodeReply = (
     | Members
     | BackupReply
     | Chunk
+    | ScrubStatus
     | JobFound
     | JobsFound
     | Waited

@@ -15,7 +15,10 @@ from raftd.cli.support.values import is_specified
 from raftd.errors import CommandRefused
 
 if TYPE_CHECKING:
-    from raftd.storage.snapshots import Meta
+    from raftd.cli.backups.rotation import Backup
+
+#: The exit status after a backup of a running cluster that lacks jobs.
+_INCOMPLETE_STATUS = 3
 
 
 @click.command(short_help="Write a backup of the queue.")
@@ -54,6 +57,10 @@ def backup(
     With --keep, PATH is a directory, and the file name consists of a UTC timestamp and a prefix of
     the cluster id. After the file is verified, all but the newest N such backups of this cluster
     are removed. If disk space is short, the oldest are removed first, but never the newest.
+    The newest complete backup is always kept.
+
+    Damaged bodies are replaced with the copies of other nodes. Jobs without an intact copy are
+    listed and left out: the backup is then valid but incomplete, and the exit status is 3.
 
     The command fails rather than use the free space that a node on the same file system needs.
 
@@ -70,7 +77,7 @@ def backup(
     if keep is None and os.path.isdir(path):
         raise CommandRefused(f"{path} is a directory: specify a file name, or use --keep")
 
-    def write(file: str) -> Meta:
+    def write(file: str) -> Backup:
         passphrase = read_passphrase(passphrase_file)
         if offline is not None:
             return backup_file.back_up_directory(
@@ -79,8 +86,13 @@ def backup(
         with progress_bar("copying", in_bytes=True) as progress:
             return backup_file.back_up(cluster, file, keep is not None, progress, warn, passphrase)
 
-    path, meta = (path, write(path)) if keep is None else add_backup(path, keep, write)
+    path, (meta, is_complete) = (
+        (path, write(path)) if keep is None else add_backup(path, keep, write)
+    )
     click.echo(
-        f"{path} contains the state of cluster {meta.cluster!r} at entry {meta.index}. "
+        f"{path} contains the state of cluster {meta.cluster!r} at entry {meta.index}"
+        f"{'' if is_complete else ', except for the jobs that are left out'}. "
         "To create a new cluster from it, run `raftd restore`"
     )
+    if not is_complete and not drop_damaged_jobs:
+        raise SystemExit(_INCOMPLETE_STATUS)

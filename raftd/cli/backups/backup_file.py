@@ -23,7 +23,15 @@ from raftd.cli.backups.new_directory import (
     write_file,
     write_state,
 )
+from raftd.cli.backups.rotation import Backup
+from raftd.cli.backups.saved_state import SavedState
 from raftd.cli.backups.scratch_files import ScratchFiles
+from raftd.cli.backups.served_backup import (
+    SERVED_PATH,
+    ServedBackup,
+    ServedState,
+    locate_body_files,
+)
 from raftd.cli.support.cluster_options import ClusterClient, check_node_is_stopped
 from raftd.cli.support.directory_options import list_nodes
 from raftd.cli.support.output import Progress
@@ -38,33 +46,17 @@ from raftd.storage.filesystem import FileSystem, RealFileSystem
 from raftd.storage.inspect import read_log
 from raftd.storage.snapshots import Meta, SnapshotReader, encode
 from raftd.storage.vote import VOTE_FILES
-from raftd.wire.client import BackupReply, BackupRequest, Chunk, ChunkRequest
 
 #: Number of bytes of a body file that are copied at a time.
 _COPY_BYTES = 1 << 20
 
 
-class _ServedBackup(RealFileSystem):
-    """A file system in which every path is the backup that a node serves."""
+class _DamagedBodyFiles(CorruptionError):
+    """The state in a backup is intact, but the body files with these `numbers` are not."""
 
-    def __init__(self, cluster: ClusterClient, index: int) -> None:
-        self._cluster = cluster
-        self._index = index
-
-    def read_chunk(self, offset: int) -> bytes:
-        data = self._cluster.request(ChunkRequest(2, self._index, offset), Chunk).data
-        if not data:
-            raise CommandRefused(
-                "the node sent an incomplete backup, possibly because a body file is damaged: "
-                "check its log, and run the command again or use another node"
-            )
-        return data
-
-    def read_at(self, path: str, offset: int, size: int) -> bytes:
-        data = b""
-        while len(data) < size:
-            data += self.read_chunk(offset + len(data))
-        return data[:size]
+    def __init__(self, path: str, numbers: set[int]) -> None:
+        super().__init__(f"{path}: a body file is damaged", "Nothing was changed")
+        self.numbers = numbers
 
 
 def back_up(
@@ -74,31 +66,65 @@ def back_up(
     progress: Progress,
     warn: Callable[[str], None],
     passphrase: bytes | None = None,
-) -> Meta:
+) -> Backup:
     """Back up a running cluster to a new file, including all acknowledged changes.
 
-    The file is encrypted if `passphrase` is not None. `rotates` and `warn` are as in
-    `BackupSpace`. Raises NoReply, RaftdError or OSError, in which case no file is created.
+    Jobs without an intact body are left out, with a call of `warn`. The file is encrypted if
+    `passphrase` is not None. `rotates` is as in `BackupSpace`. Raises NoReply, RaftdError or
+    OSError, in which case no file is created.
     """
     check_does_not_exist(path)
     space = BackupSpace(cluster, os.path.dirname(os.path.abspath(path)), rotates, warn)
     space.release_reserve()
-    reply = cluster.request(BackupRequest(1), BackupReply)
-    served = _ServedBackup(cluster, reply.index)
-    # The node counts a backup as complete once its last chunk has been read.
-    is_large = reply.size_bytes > _COPY_BYTES
-    body_bytes = SnapshotReader(served, "the backup").meta.body_bytes if is_large else 0
-    space.make_room(reply.size_bytes, reply.size_bytes - body_bytes)
+    served = ServedBackup(cluster)
+    size_bytes = served.size(SERVED_PATH)
+    # The node counts a backup as sent once its last chunk has been read.
+    is_large = size_bytes > _COPY_BYTES
+    body_bytes = SnapshotReader(served, SERVED_PATH).meta.body_bytes if is_large else 0
+    space.make_room(size_bytes, size_bytes - body_bytes)
 
     def chunks() -> Iterator[bytes]:
         done = 0
-        while done < reply.size_bytes:
+        while done < size_bytes:
             data = served.read_chunk(done)
             done += len(data)
-            progress(done, reply.size_bytes)
+            progress(done, size_bytes)
             yield data
 
-    return _write(path, chunks(), passphrase)
+    try:
+        return Backup(_write(path, chunks(), passphrase, served.keep_alive))
+    except _DamagedBodyFiles as damage:
+        damaged = damage.numbers
+    warn("the node has damaged body files; reading the affected jobs from the cluster")
+    return _back_up_again(served, damaged, path, progress, warn, passphrase)
+
+
+def _back_up_again(
+    served: ServedBackup,
+    damaged: set[int],
+    path: str,
+    progress: Progress,
+    warn: Callable[[str], None],
+    passphrase: bytes | None,
+) -> Backup:
+    """Write a backup in which the `damaged` body files are replaced.
+
+    The other files are downloaded again, because keeping the first copy would need twice the space.
+    """
+    parent = os.path.dirname(os.path.abspath(path))
+    with closing(ScratchFiles()) as scratch:
+        state = ServedState(served, damaged, scratch, parent)
+
+        def parts() -> Iterator[bytes]:
+            for part in encode(state.load(warn), dump(state.machine)):
+                served.keep_alive()
+                yield part
+            for file in state.old_files:
+                progress(start := state.starts[file.number], served.size(SERVED_PATH))
+                yield from read_body_file(served, SERVED_PATH, file, start)
+            yield from _take_new_files(state, scratch, parent)
+
+        return Backup(_write(path, parts(), passphrase), not state.missing_ids)
 
 
 def back_up_directory(
@@ -107,7 +133,7 @@ def back_up_directory(
     warn: Callable[[str], None],
     passphrase: bytes | None = None,
     drops_damaged_jobs: bool = False,
-) -> Meta:
+) -> Backup:
     """Write a backup from a stopped node's data directory, including uncommitted entries.
 
     `warn` is called if acknowledged entries or jobs may be missing. Raises RaftdError or OSError.
@@ -115,19 +141,23 @@ def back_up_directory(
     check_does_not_exist(path)
     fs, parent = RealFileSystem(), os.path.dirname(os.path.abspath(path))
     with lock_directory(fs, directory), closing(ScratchFiles()) as scratch:
-        log = read_log(fs, directory)
+        state = DirectoryState(directory, read_log(fs, directory), scratch, parent)
 
         # The state is loaded lazily, after the key derivation has released its 128 MiB.
         def parts() -> Iterator[bytes]:
-            state = DirectoryState(directory, log, scratch, parent)
             yield from encode(state.load(drops_damaged_jobs, warn), dump(state.machine))
             for file in state.old_files:
                 yield from read_body_file(fs, body_path(f"{directory}/bodies", file.number), file)
-            for file in state.new_files:
-                yield from read_body_file(scratch, body_path(parent, file.number), file)
-                scratch.remove(body_path(parent, file.number))
+            yield from _take_new_files(state, scratch, parent)
 
-        return _write(path, parts(), passphrase)
+        return Backup(_write(path, parts(), passphrase), not state.missing_ids)
+
+
+def _take_new_files(state: SavedState, scratch: ScratchFiles, directory: str) -> Iterator[bytes]:
+    """Yield the new body files of `state`, and remove each to free its space."""
+    for file in state.new_files:
+        yield from read_body_file(scratch, body_path(directory, file.number), file)
+        scratch.remove(body_path(directory, file.number))
 
 
 def read_body_file(fs: FileSystem, path: str, file: BodyFile, start: int = 0) -> Iterator[bytes]:
@@ -144,23 +174,26 @@ def read_body_file(fs: FileSystem, path: str, file: BodyFile, start: int = 0) ->
 
 
 def _locate_body_files(fs: FileSystem, path: str, meta: Meta) -> Iterator[tuple[BodyFile, int]]:
-    """Yield the body files of a backup with their offsets. Raises CorruptionError."""
-    start = fs.size(path) - meta.body_bytes
-    if start <= 0:
+    """Return the body files of a backup with their offsets. Raises CorruptionError."""
+    if fs.size(path) <= meta.body_bytes:
         raise CorruptionError(f"{path}: the file is incomplete")
-    for file in meta.body_files:
-        yield file, start
-        start += file.size_bytes
+    return locate_body_files(fs.size(path), meta)
 
 
-def _verify(fs: FileSystem, path: str) -> Meta:
+def _verify(fs: FileSystem, path: str, on_step: Callable[[], None]) -> Meta:
     """Read a whole backup and return its metadata. Raises CorruptionError."""
     reader = SnapshotReader(fs, path)
     for _ in reader.pieces():
-        pass
+        on_step()
+    damaged = set()
     for file, start in _locate_body_files(fs, path, reader.meta):
-        for _ in read_body_file(fs, path, file, start):
-            pass
+        try:
+            for _ in read_body_file(fs, path, file, start):
+                on_step()
+        except CorruptionError:
+            damaged.add(file.number)
+    if damaged:
+        raise _DamagedBodyFiles(path, damaged)
     return reader.meta
 
 
@@ -184,8 +217,13 @@ def check_directory(directory: str) -> None:
     raise CommandRefused(f"{directory} is not a raftd data directory{hint}")
 
 
-def _write(path: str, parts: Iterator[bytes], passphrase: bytes | None = None) -> Meta:
-    """Write a backup atomically and durably, and verify it."""
+def _write(
+    path: str,
+    parts: Iterator[bytes],
+    passphrase: bytes | None,
+    on_step: Callable[[], None] = lambda: None,
+) -> Meta:
+    """Write a backup atomically and durably, and verify it, which calls `on_step` regularly."""
     fs = RealFileSystem()
     temporary = f"{path}.{os.urandom(4).hex()}.part"
     descriptor = os.open(
@@ -198,7 +236,7 @@ def _write(path: str, parts: Iterator[bytes], passphrase: bytes | None = None) -
             file.flush()
             os.fsync(file.fileno())
         meta = _verify(
-            fs if passphrase is None else EncryptedFiles(temporary, passphrase), temporary
+            fs if passphrase is None else EncryptedFiles(temporary, passphrase), temporary, on_step
         )
         check_does_not_exist(path)
         os.rename(temporary, path)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from raftd.cli.backups.rotation import list_backups
+from raftd.cli.backups.rotation import list_backups, select_removable
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.config import load
 from raftd.errors import CommandRefused
@@ -31,9 +31,9 @@ _NOTICE_S, _POLL_S = 15.0, 0.1
 class BackupSpace:
     """The space in `directory` for a backup of `cluster`.
 
-    If `rotates` is true, older backups of the cluster can be removed, except for the newest.
-    Without a configuration file, the node is assumed to have the default settings. All methods
-    raise RaftdError or OSError.
+    If `rotates` is true, older backups of the cluster can be removed, except for the newest and
+    the newest complete one. Without a configuration file, the node is assumed to have the default
+    settings. All methods raise RaftdError or OSError.
     """
 
     def __init__(
@@ -144,4 +144,4 @@ class BackupSpace:
     def _list_removable(self) -> list[Path]:
         if not self._rotates or self._status is None:
             return []
-        return list_backups(self._directory, self._status.cluster_id)[:-1]
+        return select_removable(list_backups(self._directory, self._status.cluster_id), 1)

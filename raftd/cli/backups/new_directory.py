@@ -11,7 +11,7 @@ from random import SystemRandom
 
 import msgspec
 
-from raftd.cli.backups.damaged_bodies import describe_jobs
+from raftd.cli.support.output import describe_jobs
 from raftd.common.passwords import hash_token, new_token
 from raftd.jobs.auth.users import Token
 from raftd.jobs.machine import StateMachine

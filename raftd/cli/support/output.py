@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
@@ -103,6 +104,15 @@ def format_size(count: float) -> str:
             return f"{count:.0f} {unit}" if unit == "B" or count >= 10 else f"{count:.1f} {unit}"
         count /= 1000
     return f"{count:.1f} TB"
+
+
+def describe_jobs(ids: Collection[int]) -> str:
+    """Return text such as "job 4" or "jobs 4, 7-20"."""
+    ranges = []
+    for _, group in groupby(enumerate(sorted(ids)), lambda pair: pair[1] - pair[0]):
+        first, *rest = (id for _, id in group)
+        ranges.append(f"{first}-{rest[-1]}" if rest else str(first))
+    return f"{'job' if len(ids) == 1 else 'jobs'} {', '.join(ranges)}"
 
 
 def printable_text(text: str) -> str:

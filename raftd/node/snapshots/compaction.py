@@ -374,11 +374,13 @@ class Compaction:
         else:
             self._backups.request(index, self._snapshots.newest, done, self._raft.tick_count)
 
-    def read_backup_chunk(self, index: int, offset: int, done: Callable[[bytes], None]) -> bool:
+    def read_backup_chunk(
+        self, index: int, offset: int, done: Callable[[bytes], None], includes_damaged: bool = True
+    ) -> bool:
         """Read a chunk of a snapshot returned by `backup`.
 
         Return False if the snapshot is no longer kept, or `offset` is beyond its end. The chunk is
-        empty after a temporary error. A damaged body file is sent as it is.
+        empty after a temporary error, and for a damaged body file unless `includes_damaged`.
         """
         snapshot = self._backups.find(index, self._raft.tick_count)
         if snapshot is None or not 0 <= offset < snapshot.size_bytes:
@@ -389,7 +391,7 @@ class Compaction:
                 self._backed_up_s = self._clock.seconds()
             done(data)
 
-        self._snapshots.fetch(snapshot, offset, chunk_read)
+        self._snapshots.fetch(snapshot, offset, chunk_read, includes_damaged)
         return True
 
     @property

@@ -1,4 +1,4 @@
-"""Administrative requests of the client protocol: membership, leadership and backups."""
+"""Administrative requests of the client protocol: membership, leadership, backups and scrubs."""
 
 from __future__ import annotations
 
@@ -30,6 +30,11 @@ from raftd.server.auth.permissions import (
 from raftd.server.connection import ClientConnection
 from raftd.server.runtime.deferreds import back_up, wait_for
 from raftd.wire import client as w
+
+#: Maximum number of job ids in a `ScrubStatus`.
+MAX_LOST_IDS_LISTED = 10_000
+
+_NO_LEADER = w.Failed(AdminOutcome.NO_LEADER, "no leader is known; try again after the election")
 
 ClusterRequest = (
     w.TransferRequest | w.AddMemberRequest | w.PromoteMemberRequest | w.RemoveMemberRequest
@@ -79,7 +84,7 @@ async def administer(connection: ClientConnection, clock: Clock, request: Cluste
         record = partial(_record, connection)
         result = await execute_audited(connection.node, _admin_request(request), record)
     except TimeoutError:
-        return w.Failed(AdminOutcome.NO_LEADER, "no leader is known; try again after the election")
+        return _NO_LEADER
     except _RecordRejected as rejected:
         return rejected.args[0]
     return w.Done() if result.is_done else w.Failed(result.outcome, result.text)
@@ -111,6 +116,26 @@ async def create_backup(connection: ClientConnection) -> object:
     if snapshot is None:
         return w.Failed(AdminOutcome.NO_SNAPSHOT, f"could not write a snapshot: {problem}")
     return w.BackupReply(snapshot.index, snapshot.size_bytes)
+
+
+async def scrub(connection: ClientConnection, clock: Clock, request: w.ScrubRequest) -> object:
+    """Start a scrub if requested, with an audit record. Return its status, or an error."""
+    node = connection.node
+    if request.should_start:
+        try:
+            if not await _is_operator(connection).addTimeout(HELLO_TIMEOUT_S, clock):
+                return r.NotAuthorized()
+            if node.supports_users:
+                record = _record(connection, "scrub", f"node {node.config.node}")
+                await Deferred.fromCoroutine(record).addTimeout(HELLO_TIMEOUT_S, clock)
+        except TimeoutError:
+            return _NO_LEADER
+        except _RecordRejected as rejected:
+            return rejected.args[0]
+        node.scrub.start()
+        node.wake()
+    lost_ids = node.repair.lost_ids
+    return w.ScrubStatus(*node.scrub.report(), len(lost_ids), lost_ids[:MAX_LOST_IDS_LISTED])
 
 
 def describe_members(node: Node) -> w.Members:

@@ -45,7 +45,13 @@ from raftd.server.auth.permissions import (
 from raftd.server.connection import MAX_PENDING_REQUESTS, ConnectionFactory
 from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.native.admin import ClusterRequest, administer, create_backup, describe_members
+from raftd.server.native.admin import (
+    ClusterRequest,
+    administer,
+    create_backup,
+    describe_members,
+    scrub,
+)
 from raftd.server.native.hello import LOGIN_FAILED, HelloProtocol
 from raftd.server.native.operations import DRAINING, describe, find_rejection, max_bytes, prepare
 from raftd.server.native.reads import READS, make_query
@@ -218,6 +224,9 @@ class ClientProtocol(HelloProtocol):
                 if not node.read_backup_chunk(index, offset, lambda data: done(w.Chunk(data), 0)):
                     text = f"the snapshot at index {index} is not available; start a new backup"
                     done(w.Failed(AdminOutcome.NO_SNAPSHOT, text), 0)
+            case w.ScrubRequest():
+                reply = Deferred.fromCoroutine(scrub(self, self._clock, request))
+                reply.addCallback(self._start_request(id), 0)
             case _ if isinstance(request, ClusterRequest):
                 reply = Deferred.fromCoroutine(administer(self, self._clock, request))
                 reply.addCallback(self._start_request(id), 0)
@@ -537,6 +546,8 @@ REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
             w.ChangeAccessRequest,
             w.BackupRequest,
             w.ChunkRequest,
+            w.BackupJobRequest,
+            w.ScrubRequest,
             *get_args(ClusterRequest),
         ),
         lambda permissions: permissions.is_operator,

@@ -104,6 +104,14 @@ def _find_job(view: _View, read: w.JobRequest) -> w.JobFound:
     return _to_job_reply(view, view.machine.jobs.get(read.job))
 
 
+def _find_backup_job(view: _View, read: w.BackupJobRequest) -> w.JobFound | NotAuthorized:
+    machine = view.machine
+    if machine.access.is_enabled and not view.permissions.is_operator:
+        return NotAuthorized()
+    job = machine.jobs.get(read.job)
+    return w.JobFound(None if job is None else describe_job(machine, job, view.now_ms, ()))
+
+
 def _find_next(view: _View, read: w.NextRequest) -> w.JobFound:
     tube = view.machine.tubes.get(read.tube)
     if tube is None:
@@ -364,6 +372,7 @@ def _find_history(view: _View, read: w.HistoryRequest) -> w.History:
 #: The handlers by read request type.
 READS: dict[type, _Read] = {
     w.JobRequest: _Read(_find_job),
+    w.BackupJobRequest: _Read(_find_backup_job),
     w.NextRequest: _Read(_find_next),
     w.UniqueRequest: _Read(_find_unique),
     w.GroupsRequest: _Read(

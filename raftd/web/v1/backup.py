@@ -74,14 +74,16 @@ class _Download:
         if self._sent_bytes == self._snapshot.size_bytes:
             stream, self._stream = self._stream, None
             stream.finish()
-        elif self._node.read_backup_chunk(self._snapshot.index, self._sent_bytes, self._chunk_read):
+        elif self._node.read_backup_chunk(
+            self._snapshot.index, self._sent_bytes, self._chunk_read, includes_damaged=False
+        ):
             self._is_reading = True
         else:
             self.abort()  # the snapshot was removed
 
     def _chunk_read(self, data: bytes) -> None:
         self._is_reading = False
-        if not data:  # the snapshot is damaged
+        if not data:  # a file is unreadable or damaged; only `raftd backup` can replace it
             self.abort()
         elif self._stream is not None:
             self._sent_bytes += len(data)

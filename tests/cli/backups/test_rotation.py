@@ -4,17 +4,17 @@ from pathlib import Path
 
 import pytest
 
-from raftd.cli.backups.rotation import add_backup
+from raftd.cli.backups.rotation import Backup, add_backup
 from raftd.errors import CommandRefused
 from raftd.raft.messages import Configuration
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import Meta
 
 
-def back_up(directory, keep, cluster_id=b"ours"):
+def back_up(directory, keep, cluster_id=b"ours", is_complete=True):
     def write(path):
         Path(path).touch(exist_ok=False)
-        return Meta("test", Configuration(cluster_id, (1,)), 1, 1, 0)
+        return Backup(Meta("test", Configuration(cluster_id, (1,)), 1, 1, 0), is_complete)
 
     return Path(add_backup(str(directory), keep, write)[0])
 
@@ -22,6 +22,16 @@ def back_up(directory, keep, cluster_id=b"ours"):
 def test_newest_backups_are_kept(tmp_path):
     written = [back_up(tmp_path / "new", 3) for _ in range(5)]
     assert sorted((tmp_path / "new").iterdir()) == written[2:]
+
+
+@pytest.mark.parametrize("keep", [1, 3])
+def test_last_complete_backup_is_kept_until_there_is_a_newer_one(tmp_path, keep):
+    complete = [back_up(tmp_path, keep) for _ in range(2)]
+    incomplete = [back_up(tmp_path, keep, is_complete=False) for _ in range(5)]
+    assert incomplete[0].name.endswith(".incomplete.raftd")
+    assert sorted(tmp_path.iterdir()) == [complete[-1], *incomplete[-keep:]]
+    new = back_up(tmp_path, keep)
+    assert sorted(tmp_path.iterdir()) == [*incomplete, new][-keep:]
 
 
 def test_other_files_and_backups_of_other_clusters_are_kept(tmp_path):

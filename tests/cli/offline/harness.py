@@ -11,13 +11,18 @@ from random import Random
 from click.testing import CliRunner, Result
 
 from raftd.cli.main import main
+from raftd.jobs.model import StoredBody
+from raftd.jobs.snapshot.read import load
 from raftd.limits import Limits
 from raftd.raft.membership import encode
-from raftd.raft.messages import Configuration, Entry, EntryKind
+from raftd.raft.messages import Configuration, Entry, EntryKind, MemberAddress
 from raftd.schema import commands as c
 from raftd.schema.levels import FEATURE_LEVEL
+from raftd.storage.bodies import body_path
 from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.snapshots import SnapshotReader
 from raftd.storage.vote import Identity
+from raftd.testing.local_cluster import free_ports
 from tests.jobs.harness import NOW, put
 from tests.storage.harness import Machine, new_store
 
@@ -49,6 +54,28 @@ def write_jobs(directory: Path, count: int, level: int = FEATURE_LEVEL) -> None:
     for index, payload in enumerate(payloads, 2):
         entries.append(Entry(1, index, NOW, EntryKind.BATCH, c.encode_payload(payload)))
     write_entries(directory, [entries[first : first + 5] for first in range(0, len(entries), 5)])
+
+
+def free_address() -> MemberAddress:
+    return MemberAddress("127.0.0.1", free_ports(1)[0])
+
+
+def load_jobs(data: Path):
+    (snapshot,) = data.glob("1/snap/*")
+    return load(SnapshotReader(RealFileSystem(), str(snapshot)).pieces()).jobs
+
+
+def find_file(data: Path, stored: StoredBody) -> Path:
+    return Path(body_path(str(data / "1/bodies"), stored.file))
+
+
+def read_jobs(data: Path) -> dict[int, bytes]:
+    """Return the bodies of the jobs in the snapshot."""
+    bodies = {id: job.body for id, job in load_jobs(data).items()}
+    for id, stored in bodies.items():
+        if isinstance(stored, StoredBody):
+            bodies[id] = find_file(data, stored).read_bytes()[stored.offset :][: len(stored)]
+    return bodies
 
 
 def invoke(*arguments: object) -> Result:

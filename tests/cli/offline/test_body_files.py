@@ -10,24 +10,25 @@ from pathlib import Path
 import pytest
 
 from raftd.cli.backups.backup_file import back_up_directory, restore
-from raftd.cli.backups.damaged_bodies import describe_jobs
 from raftd.cli.backups.scratch_files import ScratchFiles
 from raftd.cli.offline.recover_directory import create_new_cluster
-from raftd.jobs.model import StoredBody
-from raftd.jobs.snapshot.read import load
+from raftd.cli.support.output import describe_jobs
 from raftd.limits import Limits
-from raftd.raft.messages import Entry, EntryKind, MemberAddress
+from raftd.raft.messages import Entry, EntryKind
 from raftd.schema import commands as c
 from raftd.schema.levels import VERSION_0_3_LEVEL
-from raftd.storage.bodies import body_path
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader
 from raftd.testing.local_cluster import free_ports
 from tests.cli.offline.harness import (
     BODY_BYTES,
     body,
+    find_file,
+    free_address,
     invoke,
+    load_jobs,
     memory_below,
+    read_jobs,
     write_entries,
     write_jobs,
 )
@@ -41,14 +42,10 @@ JOBS = {id: body(id) for id in range(1, 26)}
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
     limits = Limits(resident_body_bytes=FILE_JOBS * BODY_BYTES)
-    monkeypatch.setattr("raftd.cli.backups.directory_state.LIMITS", limits)
+    monkeypatch.setattr("raftd.cli.backups.saved_state.LIMITS", limits)
     monkeypatch.setattr("raftd.cli.backups.encryption._SCRYPT_N", 2)
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
     monkeypatch.setattr(os, "fdatasync", lambda descriptor: None)
-
-
-def free_address() -> MemberAddress:
-    return MemberAddress("127.0.0.1", free_ports(1)[0])
 
 
 def node_options(data: Path) -> tuple[str, Path]:
@@ -57,24 +54,6 @@ def node_options(data: Path) -> tuple[str, Path]:
     node = f"{{host: 127.0.0.1, peer: {free_ports(1)[0]}}}"
     config.write_text(f"cluster: t\ndata: {data}\nnodes:\n  1: {node}\n")
     return "--config", config
-
-
-def load_jobs(data: Path):
-    (snapshot,) = data.glob("1/snap/*")
-    return load(SnapshotReader(RealFileSystem(), str(snapshot)).pieces()).jobs
-
-
-def find_file(data: Path, stored: StoredBody) -> Path:
-    return Path(body_path(str(data / "1/bodies"), stored.file))
-
-
-def read_jobs(data: Path) -> dict[int, bytes]:
-    """Return the bodies of the jobs in the snapshot."""
-    bodies = {id: job.body for id, job in load_jobs(data).items()}
-    for id, stored in bodies.items():
-        if isinstance(stored, StoredBody):
-            bodies[id] = find_file(data, stored).read_bytes()[stored.offset :][: len(stored)]
-    return bodies
 
 
 def damage(data: Path, id: int) -> None:
@@ -168,7 +147,7 @@ def test_damaged_bodies_are_named_and_not_dropped(data, tmp_path):
     for output in (verified.stderr, invoke("recover", "--data", data).stdout):
         assert "is damaged; this affects jobs 3-4\n" in output
         assert "is damaged; this affects job 17\n" in output
-        assert ("--drop-damaged-jobs" in output, "no problems" in output) == (True, False)
+        assert ("run `raftd scrub`" in output, "no problems" in output) == (True, False)
     for result in (
         invoke("backup", tmp_path / "backup", "--directory", data / "1"),
         invoke("recover", "--new-cluster", *node_options(data)),
@@ -184,6 +163,7 @@ def test_jobs_of_damaged_and_missing_files_can_be_dropped(data, tmp_path):
     find_file(data, load_jobs(data)[11].body).unlink()
     listed = invoke("log", "list", "--data", data)
     assert (listed.exit_code, "missing" in listed.stdout) == (1, True)
+    assert "cannot start" not in invoke("log", "verify", "--data", data).stderr
     for result in (
         invoke("backup", tmp_path / "backup", "--directory", data / "1", "--drop-damaged-jobs"),
         invoke("recover", "--new-cluster", "--drop-damaged-jobs", *node_options(data)),
@@ -194,6 +174,15 @@ def test_jobs_of_damaged_and_missing_files_can_be_dropped(data, tmp_path):
     for new in (data, tmp_path / "new"):
         assert read_jobs(new) == {id: JOBS[id] for id in JOBS.keys() - {3, *range(11, 21)}}
         assert invoke("log", "verify", "--data", new).exit_code == 0
+
+
+def test_rescue_that_drops_jobs_does_not_replace_the_last_complete_backup(data, tmp_path):
+    command = ("backup", "--keep", 1, tmp_path / "backups", "--directory", data / "1")
+    invoke(*command)
+    damage(data, 3)
+    assert invoke(*command, "--drop-damaged-jobs").exit_code == 0
+    names = sorted(os.listdir(tmp_path / "backups"))
+    assert [name.endswith(".incomplete.raftd") for name in names] == [False, True]
 
 
 def test_damage_in_the_body_of_a_deleted_job_loses_nothing(data):

@@ -58,7 +58,7 @@ def test_history_shows_groups_parents_and_waits(directory, id, event, ending):
 
 
 def test_rescue_names_the_parents_of_dropped_children(directory, monkeypatch, tmp_path):
-    monkeypatch.setattr(DirectoryState, "_verify_old_files", lambda self: {3, 7})
+    monkeypatch.setattr(DirectoryState, "_verify_old_files", lambda self, files: {3, 7})
     result = invoke("backup", tmp_path / "backup", "--directory", directory, "--drop-damaged-jobs")
     assert result.exit_code == 0
     assert "count as removed in job 6\n" in result.stderr

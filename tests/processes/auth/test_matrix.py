@@ -509,6 +509,8 @@ REQUESTS: dict[type, tuple[Need, Callable[[NodeWithUsers], w.Request]]] = {
     ),
     w.BackupRequest: (OPERATE, lambda node: w.BackupRequest(1)),
     w.ChunkRequest: (OPERATE, lambda node: w.ChunkRequest(1, 1, 0)),
+    w.BackupJobRequest: (OPERATE, lambda node: w.BackupJobRequest(1, _put_delayed_job(node))),
+    w.ScrubRequest: (OPERATE, lambda node: w.ScrubRequest(1, True)),
     w.TransferRequest: (OPERATE, lambda node: w.TransferRequest(1, 99)),
     w.AddMemberRequest: (OPERATE, lambda node: w.AddMemberRequest(1, 1, "127.0.0.1", 1)),
     w.PromoteMemberRequest: (OPERATE, lambda node: w.PromoteMemberRequest(1, 99)),

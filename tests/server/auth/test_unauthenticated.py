@@ -65,6 +65,8 @@ def send_request(listener: Listener, request: w.Request) -> Any:
         w.TransferRequest(1, 2),
         w.AddMemberRequest(1, 9, "h", 1),
         w.BackupRequest(1),
+        w.BackupJobRequest(1, 1),
+        w.ScrubRequest(1, True),
     ],
 )
 def test_node_without_known_users_checks_permissions_with_leader(listeners, request_, monkeypatch):
@@ -74,7 +76,8 @@ def test_node_without_known_users_checks_permissions_with_leader(listeners, requ
         assert send_request(listeners.client(node), request_).outcome is AdminOutcome.NOT_AUTHORIZED
 
 
-def test_request_of_operator_fails_without_leader(listeners):
+@pytest.mark.parametrize("request_", [w.RemoveMemberRequest(1, 3), w.ScrubRequest(1, True)])
+def test_request_of_operator_fails_without_leader(listeners, request_):
     leader = listeners.cluster.leader
     isolated = next(node for node in (1, 2, 3) if node != leader)
     listeners.cluster.partition({isolated}, {1, 2, 3} - {isolated})
@@ -82,7 +85,7 @@ def test_request_of_operator_fails_without_leader(listeners):
     listener = listeners.client(isolated)
     listener.send(hello(TOKEN))
     (response,) = decode_responses(
-        listener.send(w.encode_request(w.RemoveMemberRequest(1, 3)), HELLO_TIMEOUT_S * 1_000 + 100)
+        listener.send(w.encode_request(request_), HELLO_TIMEOUT_S * 1_000 + 100)
     )
     assert response.reply.outcome is AdminOutcome.NO_LEADER
 

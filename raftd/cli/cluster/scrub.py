@@ -1,0 +1,193 @@
+"""`raftd scrub`: make all members check and repair their body files now."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import click
+import msgspec
+
+from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
+from raftd.cli.support.errors import print_error
+from raftd.cli.support.output import (
+    JsonFormat,
+    Progress,
+    build_table,
+    describe_jobs,
+    format_size,
+    json_rows,
+    print_rows,
+    print_table,
+    progress_bar,
+)
+from raftd.client.admin_connection import AdminConnection
+from raftd.client.core.nodes import find_client_addresses
+from raftd.client.url import HostPort
+from raftd.common.addresses import format_address
+from raftd.errors import CommandRefused, RaftdError
+from raftd.raft.admin_results import AdminOutcome
+from raftd.wire.client import (
+    Failed,
+    Members,
+    MembersRequest,
+    ScrubRequest,
+    ScrubStatus,
+    Status,
+    StatusRequest,
+)
+
+_POLL_INTERVAL_S = 0.1
+_HEADINGS = ("node", "read", "damaged files", "repaired jobs", "jobs without an intact copy")
+
+
+@dataclass
+class _Member:
+    """The scrub of a member. It has ended with an `error` unless that is empty."""
+
+    node: int
+    connection: AdminConnection | None = None
+    error: str = ""
+    status: ScrubStatus | None = None
+    #: The time at which `status` last changed.
+    changed_s: float = 0.0
+
+    @property
+    def is_pending(self) -> bool:
+        return not self.error and (self.status is None or self.status.is_running)
+
+    def poll(self, timeout_s: float) -> None:
+        """Start the scrub, or update its status. Give up after `timeout_s` without progress."""
+        try:
+            status = self._request_status()
+        except RaftdError as error:
+            self.error = str(error)
+            return
+        if status != self.status:
+            self.status, self.changed_s = status, time.monotonic()
+        elif time.monotonic() - self.changed_s >= timeout_s:
+            self.error = f"its scrub has made no progress for {timeout_s:g} s; see its log"
+
+    def _request_status(self) -> ScrubStatus:
+        assert self.connection is not None
+        reply = self.connection.send_request(ScrubRequest(2, self.status is None)).reply
+        if isinstance(reply, Failed) and reply.outcome is AdminOutcome.INVALID:
+            raise CommandRefused("its version of raftd cannot scrub; upgrade it")
+        return check_reply(reply, ScrubStatus)
+
+
+@click.command(short_help="Check and repair the body files of all nodes.")
+@admin_options(60.0)
+@json_rows("array")
+def scrub(cluster: ClusterClient, form: JsonFormat | None) -> None:
+    """Make all members read their body files now, and repair them with the copies of other nodes.
+
+    Nodes also do this in the background, at a lower rate. They continue if the command is
+    interrupted. --timeout also limits the time without progress on a node.
+
+    Exit with status 1 if a job has no intact copy, a file could not be repaired, or a member could
+    not be checked.
+    """
+    members = _connect(cluster)
+    with progress_bar("scrubbing", in_bytes=True) as progress:
+        _run(members, cluster.timeout_s, progress)
+    results = {each.node: each.status for each in members if each.status and not each.error}
+    if form is not None:
+        print_rows(map(_as_fields, members), form, is_indented=True)
+    elif results:
+        print_table(build_table(_HEADINGS, map(_row, results, results.values()), _HEADINGS, gap=2))
+    problems = [f"node {each.node} was not checked: {each.error}" for each in members if each.error]
+    problems += _find_damage(results)
+    for line in problems:
+        print_error(line)
+    raise SystemExit(1 if problems else 0)
+
+
+def _connect(cluster: ClusterClient) -> list[_Member]:
+    """Return all members, each with a connection or an error. Raises RaftdError.
+
+    The addresses in the URL come first, because those in the membership may not be reachable from
+    this machine.
+    """
+    from concurrent.futures import ThreadPoolExecutor
+
+    def identify(address: HostPort) -> tuple[AdminConnection, Status] | RaftdError:
+        try:
+            connection = cluster.enter_context(cluster.connect_to(address))
+            return connection, check_reply(connection.send_request(StatusRequest(1)).reply, Status)
+        except RaftdError as error:
+            return error
+
+    reply = cluster.request(MembersRequest(1), Members)
+    configuration = reply.configuration
+    listed = find_client_addresses(reply, cluster.addresses[0][0])
+    addresses = list(dict.fromkeys(cluster.addresses + listed))
+    with ThreadPoolExecutor(max_workers=len(addresses)) as threads:
+        found = dict(zip(addresses, threads.map(identify, addresses), strict=True))
+    connections: dict[int, AdminConnection] = {}
+    for result in found.values():
+        if isinstance(result, tuple) and result[1].cluster_id == configuration.cluster_id:
+            connections.setdefault(result[1].node, result[0])
+    members = [_Member(node, connections.get(node)) for node in sorted(configuration.states)]
+    for member in members:
+        if member.connection is None:
+            member.error = "its client listener is unknown; add its address to --url"
+            address = configuration.addresses.get(member.node)
+            if address and isinstance(
+                error := found.get((address.host, address.client)), RaftdError
+            ):
+                member.error = f"{format_address(address.host, address.client)}: {error}"
+    if not members:
+        raise CommandRefused("the node has not joined a cluster yet")
+    return members
+
+
+def _run(members: list[_Member], timeout_s: float, progress: Progress) -> None:
+    """Scrub the members at the same time, and wait until each has finished or failed."""
+    while True:
+        for member in members:
+            if member.is_pending:
+                member.poll(timeout_s)
+        if not any(member.is_pending for member in members):
+            return
+        statuses = [member.status for member in members if member.status and not member.error]
+        progress(
+            sum(status.read_bytes for status in statuses),
+            sum(status.total_bytes for status in statuses),
+        )
+        time.sleep(_POLL_INTERVAL_S)  # nodes do not push their progress
+
+
+def _row(node: int, status: ScrubStatus) -> tuple[object, ...]:
+    size = format_size(status.read_bytes)
+    return node, size, status.damaged_files, status.repaired_jobs, status.lost_jobs
+
+
+def _as_fields(member: _Member) -> dict[str, object]:
+    """Return a JSON object with the member's `result` or an `error`."""
+    if member.error or member.status is None:
+        return {"node": member.node, "error": member.error}
+    fields = msgspec.structs.asdict(member.status)
+    del fields["is_running"]
+    return {"node": member.node, "result": fields}
+
+
+def _find_damage(results: dict[int, ScrubStatus]) -> Iterator[str]:
+    """Yield a line for each node with damage that remains, and then the remedy."""
+    for node, status in results.items():
+        if status.lost_jobs:
+            unlisted = status.lost_jobs - len(status.lost_ids)
+            more = f" and {unlisted} more" if unlisted else ""
+            yield f"node {node} found no intact copy of {describe_jobs(status.lost_ids)}{more}"
+        elif status.unrepaired_files:
+            yield (
+                f"node {node} could not repair {status.unrepaired_files} of its files: check its "
+                "log and its free disk space"
+            )
+    if any(status.lost_jobs for status in results.values()):
+        yield (
+            "if a member is down, start it and run this command again. Otherwise, restore a "
+            "backup, or give up each job with `raftd delete ID` "
+            "(see `raftd docs operations troubleshooting`)"
+        )
