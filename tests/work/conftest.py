@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -36,11 +33,7 @@ def workers(
 ) -> Iterator[Workers]:
     workers = Workers(tmp_path, url(cluster), f"w{abs(hash(request.node.nodeid)):x}")
     yield workers
-    for process in workers.processes:
-        with suppress(ProcessLookupError):  # remaining child processes would keep the pipe open
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait(30)
-        process.stderr.close()
+    workers.close()
 
 
 @pytest.fixture(params=["work", "work_async"])

@@ -6,7 +6,7 @@ import os
 import signal
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raftd.client import Client
@@ -245,6 +245,14 @@ class Workers:
         process = Worker(*place, *arguments, cwd=self.directory)
         self.processes.append(process)
         return process
+
+    def close(self) -> None:
+        """Kill the workers that still run."""
+        for process in self.processes:
+            with suppress(ProcessLookupError):  # remaining child processes would keep the pipe open
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait(30)
+            process.stderr.close()
 
     def run_burst(self, *arguments: str) -> str:
         """Run a worker until no job is ready, and return its log."""

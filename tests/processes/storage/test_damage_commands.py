@@ -4,70 +4,18 @@ from __future__ import annotations
 
 import json
 import shutil
-import ssl
 import time
-import urllib.request
 from http.client import IncompleteRead
 from operator import itemgetter
 
 import pytest
 
 from raftd.cli.backups.encryption import is_encrypted
-from raftd.client import Client
-from raftd.client.admin_connection import AdminConnection
 from raftd.testing.local_cluster import wait_for
-from raftd.wire.client import BackupReply, BackupRequest
-from tests.cli.harness import run
-from tests.cli.offline.harness import BODY_BYTES, body, read_jobs
-from tests.processes.secure import SecureCluster
+from tests.cli.offline.harness import BODY_BYTES, read_jobs
+from tests.processes.storage.filled_cluster import JOBS, FilledCluster
 
 pytestmark = pytest.mark.load
-
-#: Enough for a body file that the next snapshot does not merge with another.
-JOBS = {id: body(id) for id in range(1, 81)}
-
-
-class FilledCluster(SecureCluster):
-    """Three nodes that each have `JOBS` in one body file. The user `tester` can only operate."""
-
-    def fill(self) -> None:
-        self.wait_for_followers()
-        with Client(self.url()) as client:
-            for data in JOBS.values():
-                client.put("default", data)
-        self.administer("init", "root")
-        self.administer("user", "add", "tester")
-        self.administer("grant", "tester", "operate", "*")
-        for node in self.nodes:
-            with AdminConnection(self.address(node, "client"), 30, self.secured) as connection:
-                assert isinstance(connection.send_request(BackupRequest(1)).reply, BackupReply)
-
-    def administer(self, *arguments: str) -> str:
-        result = run(*arguments, "--config", str(self.find_config(1)))
-        assert result.returncode == 0, result.stderr
-        return result.stdout
-
-    def operate(self, *arguments: object):
-        return run(*map(str, arguments), "--url", self.url(1))
-
-    def damage(self, id: int, *nodes: int) -> None:
-        for node in nodes:
-            (path,) = self.directory.glob(f"data/{node}/bodies/*.bodies")
-            with path.open("r+b") as file:
-                file.seek(file.read().index(JOBS[id]))
-                file.write(bytes([JOBS[id][0] ^ 1]))
-
-    def get(self, path: str) -> bytes:
-        context = ssl.create_default_context(cafile=self.secured.ca)
-        context.load_cert_chain(self.secured.certificate, self.secured.key)
-        url = "https://{}:{}{}".format(*self.address(1, "http"), path)
-        with urllib.request.urlopen(url, context=context, timeout=30) as response:
-            return response.read()
-
-    def read_metric(self, name: str) -> float:
-        lines = self.get("/metrics").decode().splitlines()
-        (value,) = (line.split()[1] for line in lines if line.startswith(f"raftd_{name} "))
-        return float(value)
 
 
 @pytest.fixture
