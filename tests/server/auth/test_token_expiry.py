@@ -65,7 +65,7 @@ def test_event_stream_ends_with_its_token(listeners, end):
 def test_running_backup_ends_with_its_token(listeners, end, monkeypatch):
     # The backup stalls after its first byte.
     monkeypatch.setattr(
-        Node, "read_backup_chunk", lambda self, index, offset, done: done(b"x") or True
+        Node, "read_backup_chunk", lambda self, index, offset, done, **_: done(b"x") or True
     )
     download = listeners.http().connect()
     assert download.send(get("/v1/backup", TOKEN), 1_000).startswith(b"HTTP/1.1 200 ")
