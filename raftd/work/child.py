@@ -11,6 +11,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NoReturn
 
 from raftd.work.heartbeat import Heartbeat
@@ -35,10 +36,10 @@ def run_child(run: Callable[[Heartbeat], int], heartbeat: Heartbeat, pipe: int) 
         status = run(heartbeat)
     except SystemExit as exiting:
         if not isinstance(exiting.code, int | None):
-            print(exiting.code, file=sys.stderr)
+            write_error(str(exiting.code))
         status = exiting.code if isinstance(exiting.code, int) else int(exiting.code is not None)
     except BaseException:  # a child process must never return to the supervisor's loop
-        traceback.print_exc()
+        write_error(traceback.format_exc().rstrip())
         status = 1
     if status:
         exit_now(status)
@@ -49,6 +50,16 @@ def run_child(run: Callable[[Heartbeat], int], heartbeat: Heartbeat, pipe: int) 
     # Exit normally, so that exit handlers run, such as the one that exports spans.
     exit_later(EXIT_TIMEOUT_S, 0)
     raise SystemExit(0)
+
+
+def write_error(text: str) -> None:
+    """Write `text` and a line end to standard error, which all processes of a worker share.
+
+    With unbuffered output, `print` writes twice, and another process can write in between.
+    """
+    with suppress(OSError):  # the workers do not depend on a reader of the log
+        sys.stderr.write(f"{text}\n")
+        sys.stderr.flush()
 
 
 def die_with_parent() -> None:

@@ -14,7 +14,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from raftd.work.abandoned import STUCK_STATUS
-from raftd.work.child import DUMP_SIGNAL, EXIT_TIMEOUT_S, die_with_parent, run_child
+from raftd.work.child import DUMP_SIGNAL, EXIT_TIMEOUT_S, die_with_parent, run_child, write_error
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import WorkOptions
 from raftd.work.signals import STOP_SIGNALS, accept_stop_requests, signal_name
@@ -187,12 +187,7 @@ class Processes:
 
         The parent leaves logging unconfigured so that worker functions can configure it themselves.
         """
-        with suppress(OSError):  # the workers do not depend on a reader of the log
-            print(
-                f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 raftd.work[{os.getpid()}]: {text}",
-                file=sys.stderr,
-                flush=True,
-            )
+        write_error(f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 raftd.work[{os.getpid()}]: {text}")
 
     def _start(self) -> None:
         heartbeat = Heartbeat(self._options.concurrency)

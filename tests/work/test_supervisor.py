@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections import Counter
@@ -177,3 +178,21 @@ def test_stop_signal_does_not_fail_a_process_that_is_exiting(queue, workers):
     queue.put(workers.tube, "a")
     status, log = workers.wait(workers.start("exiting:work", "--burst"))
     assert status == 0, log
+
+
+@pytest.mark.parametrize("code", ["print(undefined)", "raise SystemExit('no settings')"])
+def test_unbuffered_processes_write_whole_lines(workers, code):
+    (workers.directory / "broken.py").write_text(code)
+    command = ("work", "broken:work", "--tube", workers.tube, "--url", workers.url)
+    log, stderr = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)  # a packet per write
+    with log, stderr:
+        subprocess.run(
+            [sys.executable, "-u", "-m", "raftd", *command, "--processes", "2", "--burst"],
+            cwd=workers.directory,
+            stderr=stderr,
+            timeout=60,
+        )
+        stderr.close()
+        writes = list(iter(lambda: log.recv(1 << 16), b""))
+    assert sum(data.endswith(b"exited with status 1\n") for data in writes) == 2
+    assert all(data.endswith(b"\n") and data.strip() for data in writes)
