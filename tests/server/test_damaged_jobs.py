@@ -105,6 +105,12 @@ def test_http_batch_does_not_dead_letter_the_neighbours():
     assert listeners.cluster[1].machine.jobs[3].tube.name == "default"
 
 
+def test_next_job_is_shown_without_its_body():
+    job = Listener(with_damage(1).cluster, 1).request("GET", "/v1/tubes/default/next")[1]
+    assert (job["id"], job["is_damaged"], job["error"]) == (1, True, DAMAGE_ERROR)
+    assert not job.keys() & {"body", "base64"}
+
+
 def test_job_is_listed_without_its_body():
     listeners = with_damage(2)
     http = Listener(listeners.cluster, 1)

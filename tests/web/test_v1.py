@@ -546,6 +546,14 @@ def test_tubes_are_declared_listed_paused_and_deleted():
     assert listener.problem("GET", "/v1/tubes/s/next") == (404, "no-such-job")
 
 
+@pytest.mark.parametrize("body", [{"body": "text"}, {"base64": "AP+A"}])
+def test_next_job_has_its_body(body):
+    listener = create_listener()[1]
+    listener.request("POST", PUT, body)
+    job = listener.request("GET", "/v1/tubes/t/next")[1]
+    assert {name: job[name] for name in ("body", "base64") if name in job} == body
+
+
 # -- idempotency keys --------------------------------------------------------------------------
 
 

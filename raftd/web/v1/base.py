@@ -9,7 +9,7 @@ import msgspec
 
 from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Tube
+from raftd.jobs.model import Job, Tube
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.node import Node
@@ -20,12 +20,13 @@ from raftd.schema.operations import ConnectionOperation, Delete, JobsOperation, 
 from raftd.schema.replies import JobTooBig, OutOfMemory
 from raftd.schema.users import Right
 from raftd.server.context import ServerContext
-from raftd.server.native.reads import select_page
+from raftd.server.native.reads import describe_job, select_page
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange, SessionPool, has_missed
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest
 from raftd.web.v1 import types as s
+from raftd.wire.client import JobInfo
 
 
 class Page(s.Input):
@@ -46,6 +47,13 @@ class Version(s.Input):
     @property
     def expected(self) -> int | None:
         return None if self.version is msgspec.UNSET else self.version
+
+
+class _PeekedJob(msgspec.Struct):
+    """The result of a query for a job. The node loads the body of `job`."""
+
+    job: JobInfo
+    view: s.JobView
 
 
 def find_tube(machine: StateMachine, name: str) -> Tube:
@@ -146,3 +154,18 @@ class QueueApi:
 
         with self._exchange(request) as exchange:
             return await exchange.read(checked, count_scanned)
+
+    async def _peek_job(
+        self, request: RoutedRequest, find: Callable[[StateMachine, int], Job | None]
+    ) -> s.JobView:
+        """Return the job that `find` selects, with its body. Raises Rejected."""
+
+        def query(machine: StateMachine, now_ms: int) -> _PeekedJob:
+            job = find(machine, now_ms)
+            if job is None or not request.permissions.can_read(job.tube.name):
+                raise Rejected("no-such-job")
+            arguments = machine, job, now_ms, request.permissions.readable
+            return _PeekedJob(describe_job(*arguments), s.job_view(*arguments))
+
+        peeked: _PeekedJob = await self._read(request, query)
+        return s.with_body(peeked.view, peeked.job)

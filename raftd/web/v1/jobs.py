@@ -7,7 +7,6 @@ any connection.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from itertools import chain, islice
 from typing import Annotated, Any
 
@@ -31,7 +30,6 @@ from raftd.limits import (
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
-from raftd.server.native.reads import describe_job
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange, has_missed
 from raftd.web.http.problems import Rejected
@@ -39,7 +37,6 @@ from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
 from raftd.wire.checks import MAX_TUBES_PER_REQUEST
-from raftd.wire.client import JobInfo
 from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64
 
@@ -192,13 +189,6 @@ class History(Struct):
     now: s.JobView | None
 
 
-class _PeekedJob(Struct):
-    """The result of a query for a job. The node loads the body of `job`."""
-
-    job: JobInfo
-    view: s.JobView
-
-
 def _reservation_view(machine: StateMachine, job: Job, body: bytes) -> Reservation:
     """Serialize a reserved job."""
     return Reservation(
@@ -308,21 +298,6 @@ class JobApi(QueueApi):
             return job
 
         return await self._peek_job(request, find)
-
-    async def _peek_job(
-        self, request: RoutedRequest, find: Callable[[StateMachine, int], Job | None]
-    ) -> s.JobView:
-        """Return the job that `find` selects, with its body. Raises Rejected."""
-
-        def query(machine: StateMachine, now_ms: int) -> _PeekedJob:
-            job = find(machine, now_ms)
-            if job is None or not request.permissions.can_read(job.tube.name):
-                raise Rejected("no-such-job")
-            arguments = machine, job, now_ms, request.permissions.readable
-            return _PeekedJob(describe_job(*arguments), s.job_view(*arguments))
-
-        peeked: _PeekedJob = await self._read(request, query)
-        return s.with_body(peeked.view, peeked.job)
 
     @route(
         "DELETE",

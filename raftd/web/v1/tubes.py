@@ -9,6 +9,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import Job
 from raftd.limits import (
     ENDLESS_PAUSE_MS,
     MAX_JOBS_PER_OPERATION,
@@ -221,14 +222,14 @@ class TubeApi(QueueApi):
         """Show the next job in a given state, without reserving it."""
         name, state = request.parts["tube"], request.query.state
 
-        def query(machine: StateMachine, now_ms: int) -> s.JobView:
+        def find(machine: StateMachine, now_ms: int) -> Job:
             tube = find_tube(machine, name)
             first = tube.find_next() if state == "ready" else get_queue(tube, state).min()
             if first is None:
                 raise Rejected("no-such-job", f"The tube {name!r} has no {state} job.")
-            return s.job_view(machine, machine.jobs[first[1]], now_ms, request.permissions.readable)
+            return machine.jobs[first[1]]
 
-        return await self._read(request, query)
+        return await self._peek_job(request, find)
 
     @route("GET", "/v1/stats", RequiredPermission.OVERVIEW)
     async def _stats(self, request: RoutedRequest) -> QueueStats:
