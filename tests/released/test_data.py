@@ -25,7 +25,9 @@ from raftd.common import exit_signals
 from raftd.daemon.service import RaftdService
 from raftd.jobs.model import StoredBody
 from raftd.jobs.snapshot.read import load
+from raftd.limits import DEFAULT_JOB_BYTES
 from raftd.raft.messages import MemberAddress
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader
 from raftd.testing.local_cluster import free_ports, wait_for
@@ -53,6 +55,7 @@ EXCLUDED_OF = {
     "raftd status": {"memory_bytes"},
     # Expired idempotency keys are removed soon after startup. The test of the snapshot finds them.
     "GET /v1/stats": {"keys"},
+    "line stats": {"id"},  # of the process
 }
 #: At level 9, a job of a result store becomes a value: it has no delay, its remaining time is its
 #: time to live, and its tube is ordered by that time.
@@ -71,16 +74,20 @@ SHRINKING = {
 
 
 def differences(old, new, excluded, path=""):
-    """Yield the differences of a reply from the recorded one, which may have fewer fields."""
+    """Yield the differences of a reply from the recorded one, which may have fewer fields.
+
+    An `excluded` field may have another value, but must not be missing.
+    """
     name = path.rpartition(".")[2]
-    if name in excluded or name.startswith("cmd-"):
-        return
-    if name == "version" and isinstance(old, str):  # of raftd, not of a policy
-        return
+    is_release = name == "version" and isinstance(old, str)  # not the version of a policy
     if isinstance(old, dict) and isinstance(new, dict):
         for key, value in old.items():
-            if key in new:  # `find_lost` reports missing keys
+            if key in new:
                 yield from differences(value, new[key], excluded, f"{path}.{key}")
+            else:
+                yield f"{path}.{key} is missing"
+    elif name in excluded or name.startswith("cmd-") or is_release:
+        return
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for place, pair in enumerate(zip(old, new, strict=True)):
             yield from differences(*pair, excluded, f"{path}[{place}]")
@@ -96,8 +103,6 @@ def differences(old, new, excluded, path=""):
 
 def readable(request, old, new):
     """Return both replies as they can be compared."""
-    if request == "line stats":
-        del old["id"]
     if request.removeprefix("worker ").startswith("client "):
         reply = w.decode_response(bytes.fromhex(new)).reply
         _, _, released = msgspec.msgpack.decode(bytes.fromhex(old))
@@ -113,6 +118,7 @@ def named(value, like):
         names = list(like.__struct_fields__)
         if like.__struct_config__.tag is not None:
             names.insert(0, "tag")
+        names += [f"field {place}" for place in range(len(names), len(value))]  # removed fields
         fields = [getattr(like, name, None) for name in names]
         return {name: named(*pair) for name, *pair in zip(names, value, fields, strict=False)}
     if isinstance(like, list | tuple) and isinstance(value, list) and len(like) == len(value):
@@ -143,13 +149,22 @@ class Version:
 
     @asynccontextmanager
     async def served(self):
-        """A node of the current code on the data, in this process."""
+        """Run a node of the current code on the data in this process, and await the upgrade."""
+
+        def is_upgraded():
+            machine = service.node.machine
+            return (
+                machine.level == FEATURE_LEVEL
+                and machine.settings == service.node.config.settings
+                and not machine.values.unconverted
+            )
 
         service = RaftdService(config.load(str(self.config)), 1, reactor)
         service.privilegedStartService()
         service.startService()
         try:
             await deferToThread(wait_for, lambda: send(self.node, "GET /v1/tubes")[0] == 200)
+            await deferToThread(wait_for, is_upgraded)
             yield
         finally:
             await service.stopService()
@@ -181,6 +196,7 @@ class Version:
             reply = self.current[request] = self.send(request)
             before, now = readable(request, self.replies[request], reply)
             excluded = EXCLUDED | EXCLUDED_OF.get(" ".join(request.split()[:2]), set())
+            self.apply_intended_changes(request, before, now)
             if self.is_about_values(request):
                 excluded |= EXCLUDED_OF_VALUES
                 if "/jobs?" in request:
@@ -190,6 +206,16 @@ class Version:
                     before = self.replies[f"GET /v1/jobs/{now[1]['id']}"]
             found += [f"{request}: {lost}" for lost in differences(before, now, excluded)]
         return found
+
+    def apply_intended_changes(self, request, before, now):
+        """Update a recorded reply where a later version has changed it on purpose."""
+        if request == "GET /v1/stats" and self.level < 8:
+            before[1]["max_job_size"] = DEFAULT_JOB_BYTES  # the default rises with the upgrade
+        if request == "worker GET /v1/policies" and self.level < 7:
+            # The user cannot read the dead letter tube, so it is hidden.
+            for old, new in zip(before[1]["policies"], now[1]["policies"], strict=True):
+                old["policy"].pop("dead_letter", None)
+                assert "dead_letter" not in new["policy"]
 
     def is_about_values(self, request):
         """Return whether the reply to a request shows jobs of the result store."""
@@ -211,12 +237,25 @@ class Version:
             expiring = client.peek(tube=VALUE_TUBE, unique="value small")
             assert CENTURY_S / 2 < expiring.left <= CENTURY_S
             assert client.peek_next("large").body == LARGE_BODY
+        assert self.send("GET /v1/tubes/large/next")[1]["body"] == LARGE_BODY.decode()
 
 
 @pytest.fixture(params=RELEASED)
 def version(request, tmp_path, monkeypatch):
     monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)  # only the main thread can
     return Version(request.param, tmp_path)
+
+
+@pytest.mark.parametrize("name", ["body", "pid"])
+def test_comparison_reports_a_missing_field(name):
+    old, new = {"jobs": [{"id": 1, name: "x"}]}, {"jobs": [{"id": 1}]}
+    assert list(differences(old, new, EXCLUDED)) == [f".jobs[0].{name} is missing"]
+
+
+def test_comparison_reports_a_missing_field_of_the_client_protocol():
+    like = msgspec.defstruct("Reply", ["id"])(1)
+    old, new = named([1, b"body"], like), named([1], like)
+    assert list(differences(old, new, EXCLUDED)) == [".field 1 is missing"]
 
 
 @pytest_twisted.ensureDeferred
@@ -237,9 +276,10 @@ async def test_a_data_directory_opens_with_all_data(version):
 
 
 def test_a_snapshot_is_loaded_with_all_data(version):
-    """Idempotency keys and sessions expire soon after startup, so a node cannot show them."""
+    """A node cannot show the keys, sessions and settings, which change soon after startup."""
     (path,) = (version.directory / "data/1/snap").iterdir()
     machine = load(SnapshotReader(RealFileSystem(), str(path)).pieces())
+    assert machine.settings.max_job_size == version.replies["GET /v1/stats"][1]["max_job_size"]
     first, count = machine.keys.used["order-17"][2:4]
     assert (first, count) == (3, 1)
     held = [job for job in machine.jobs.values() if machine.holder(job) is not None]
