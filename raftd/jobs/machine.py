@@ -213,8 +213,9 @@ class StateMachine(Queue):
         """Return the log time at which the next entry is needed, or None. It can be in the past."""
         if self.closing or self.undispatched or self.clients.detaching:
             return self.now_ms
-        first = self.timers.min() if self.timers.count else None
-        due_ms = self.upkeep_due_ms
+        if not self.timers.count:
+            return self.upkeep_due_ms
+        first, due_ms = self.timers.min(), self.upkeep_due_ms
         return first[0] if first is not None and (due_ms is None or first[0] < due_ms) else due_ms
 
     def close_all_sessions(self) -> None:

@@ -518,12 +518,13 @@ class Node(NodeState):
         if ready.persist is not None:
             assert ready.after == ready.persist.number, "messages wait for the last write (I8)"
             self.store.persist(ready.persist, partial(self._persisted, ready.persist.number))
-        for fetch in ready.fetches:
-            self.compaction.fetch(fetch, self.levels.find(fetch.peer))
-        for sender, chunk in ready.chunks:
-            self.compaction.receive(sender, chunk)
-        for state in ready.reads:
-            self._reads.confirmed(state)
+        if ready.fetches or ready.chunks or ready.reads:  # even an empty loop creates an iterator
+            for fetch in ready.fetches:
+                self.compaction.fetch(fetch, self.levels.find(fetch.peer))
+            for sender, chunk in ready.chunks:
+                self.compaction.receive(sender, chunk)
+            for state in ready.reads:
+                self._reads.confirmed(state)
         if ready.apply:
             # Send first, so that peers work in parallel with this node.
             self._transport.flush()

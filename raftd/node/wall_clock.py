@@ -78,8 +78,10 @@ class SystemClocks:
         stored = self._stored
         if stored is None:
             return self.wall_ms
-        by_wall_ms = stored.log_ms + self.wall_ms - stored.wall_ms
-        return max(stored.log_ms, min(by_wall_ms, self.wall_ms))
+        # This runs in each loop iteration, and `min` and `max` are slow.
+        lag_ms = stored.wall_ms - stored.log_ms
+        by_wall_ms = self.wall_ms - lag_ms if lag_ms > 0 else self.wall_ms
+        return by_wall_ms if by_wall_ms > stored.log_ms else stored.log_ms
 
     def set_time(self, now_ms: int, wall_ms: int) -> None:
         """Record the current monotonic and wall clock times, and log any wall clock jump."""

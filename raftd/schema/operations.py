@@ -58,6 +58,14 @@ class Unique(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     max_delay_ms: Annotated[int, Since(8)] = 0
 
 
+def total_body_bytes(jobs: list[NewJob]) -> int:
+    """Return the total size of the bodies. For a few jobs, a loop is faster than `sum`."""
+    total = 0
+    for job in jobs:
+        total += len(job.body)
+    return total
+
+
 class Put(_Operation, frozen=True, tag=1):
     """Put several jobs atomically.
 
@@ -105,7 +113,7 @@ class Put(_Operation, frozen=True, tag=1):
     @property
     def tubes(self) -> tuple[str, ...]:
         """All tubes, in the order in which their jobs are numbered."""
-        return (self.tube, *self.copy_to)
+        return (self.tube, *self.copy_to) if self.copy_to else (self.tube,)
 
 
 class Reserve(_Operation, frozen=True, tag=2):

@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from functools import cache, partial
-from itertools import repeat
 from typing import Any, Literal, get_origin, get_type_hints
 
 import msgspec
@@ -102,7 +101,7 @@ def _check_put(put: operations.Put) -> str:
         return "unique: requires a single tube"
     if len(set(put.tubes)) < len(put.tubes):
         return "copy_to: must not contain the same tube twice"
-    if len(put.copy_to) * sum(len(job.body) for job in put.jobs) > MAX_COPIED_BYTES:
+    if len(put.copy_to) * operations.total_body_bytes(put.jobs) > MAX_COPIED_BYTES:
         return f"copy_to: the total size of the copies must be at most {MAX_COPIED_BYTES:,} bytes"
     return _check_count("jobs", len(put.jobs) * len(put.tubes), MAX_JOBS_PER_PUT)
 
@@ -157,8 +156,12 @@ def _unless_empty(check: _Check) -> _Check:
 
 def _list_of(check: _Check, max_items: int) -> _Check:
     def check_list(name: str, items: list[Any]) -> str:
-        problems = map(check, repeat(name), items)
-        return _check_count(name, len(items), max_items) or next(filter(None, problems), "")
+        if problem := _check_count(name, len(items), max_items):
+            return problem
+        for item in items:
+            if problem := check(name, item):
+                return problem
+        return ""
 
     return check_list
 

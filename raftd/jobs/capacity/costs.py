@@ -65,9 +65,10 @@ class Cost(Struct, gc=False):
 
     def add_put(self, queue: Queue, put: Put, tubes: Sequence[str]) -> None:
         """Add the jobs of `put` in each of `tubes`, with their options."""
-        lengths = list(map(len, map(_BODY, put.jobs)))
+        jobs = put.jobs
+        lengths = [len(jobs[0].body)] if len(jobs) == 1 else list(map(len, map(_BODY, jobs)))
         for tube in tubes:
-            self.add_bodies(queue, tube, lengths, put.jobs[0].delay_ms if put.jobs else 0)
+            self.add_bodies(queue, tube, lengths, jobs[0].delay_ms if jobs else 0)
         text = memory = 0  # of each job
         if put.headers or put.time_limit_ms:
             text += header_bytes(put.headers)

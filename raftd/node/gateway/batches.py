@@ -262,7 +262,9 @@ class Gateway:
             return now_ms >= self.retry_at_ms
         if self._sent < len(self._unapplied) or now_ms >= self._resend_at_ms:
             return True
-        return bool(self._sessions_with_commands or self._own_commands) and self._has_room
+        if self._sessions_with_commands or self._own_commands:
+            return self._has_room
+        return False
 
     @property
     def _has_room(self) -> bool:
@@ -366,7 +368,8 @@ class Gateway:
             created_ms = self._unapplied.popleft().created_ms
             if created_ms is not None:
                 self.commit_s.observe((now_ms - created_ms) / 1000)
-            self._sent = max(0, self._sent - 1)
+            if self._sent:
+                self._sent -= 1
             self._resend_at_ms = now_ms + self._timeout_ms if self._unapplied else inf
             self._resend_after_ms = self._timeout_ms
             self._retry_ms = _MIN_RETRY_MS

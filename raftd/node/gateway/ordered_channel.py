@@ -6,7 +6,6 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, auto
-from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
@@ -51,7 +50,6 @@ _NO_JOB = 0  # no job has this id, so a command for it has no effect
 _COMMAND_BYTES = 64
 #: Memory used per job id in a request.
 _JOB_REFERENCE_BYTES = 16
-_BODY = attrgetter("body")
 _PREPARED_COMMANDS = frozenset({Reserve, ReserveJob, Perform, Watch})
 
 
@@ -67,8 +65,8 @@ def size_of(command: Command) -> int:
         command.what if type(command) is SessionRequest or type(command) is Perform else command
     )
     if type(operation) is PutMany or (type(operation) is operations.Put and not operation.headers):
-        bodies = map(_BODY, operation.jobs)
-        return _COMMAND_BYTES * (1 + len(operation.jobs)) + sum(map(len, bodies))
+        body_bytes = operations.total_body_bytes(operation.jobs)
+        return _COMMAND_BYTES * (1 + len(operation.jobs)) + body_bytes
     if type(operation) is operations.Put:
         return _COMMAND_BYTES * (1 + len(operation.jobs)) + len(encode_payload(operation))
     jobs = len(operation.jobs) if isinstance(operation, operations.JobsOperation) else 0

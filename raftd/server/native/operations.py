@@ -36,6 +36,8 @@ def find_rejection(
         return _find_result_rejection(operation, node) if operation.result else None
     other_bytes = 0
     if isinstance(operation, operations.Put):
+        if len(operation.jobs) == 1:
+            return r.JobTooBig() if len(operation.jobs[0].body) > node.max_job_size else None
         sizes = [len(job.body) for job in operation.jobs]
     elif isinstance(operation, operations.DeleteAndPut):
         delete = operations.Delete([operation.job], operation.result)
@@ -101,7 +103,7 @@ def describe(operation: operations.Operation) -> str:
 def max_bytes(operation: operations.Operation) -> int:
     """Return the maximum size of the bodies or the result in an operation or its reply."""
     if isinstance(operation, operations.Put):
-        return sum(len(job.body) for job in operation.jobs)
+        return operations.total_body_bytes(operation.jobs)
     if isinstance(operation, operations.Delete):
         return len(operation.result)
     if isinstance(operation, operations.DeleteAndPut):
