@@ -14,6 +14,8 @@ from raftd.client import TubeFull
 
 PAYLOAD = "x" * 2_000
 CHORD_MEMBERS = 5
+#: A second tube of Celery's worker. A test pauses it to keep a chord unfinished.
+LAST_MEMBERS = "last"
 
 
 def work(name, payload):

@@ -16,21 +16,13 @@ from raftd.client.brokers.store import ResultStore
 from raftd.testing.local_cluster import LocalCluster, LocalError, wait_for
 from tests.client.harness import url
 from tests.frameworks import backlog
-from tests.frameworks.harness import kill
+from tests.frameworks.harness import start_workers
 
 for framework in backlog.CREATE:
     pytest.importorskip(framework, reason=f"requires pip install 'raftd[{framework}]'")
 
 pytestmark = pytest.mark.load
 
-APP = f"{backlog.__name__}:app"
-#: Arguments of Python that start a worker.
-WORKERS = {
-    "celery": f"-m celery -A {APP} worker --concurrency 2",
-    "dramatiq": f"-m dramatiq {APP} --processes 1 --threads 2",
-    "taskiq": f"-m taskiq worker {APP} --workers 1",
-    "django": "-m django raftd_worker --settings tests.frameworks.shop.settings --threads 2",
-}
 TUBES = ("celery", "dramatiq", "taskiq", "default")
 MAX_MEMORY_BYTES = 1 << 20
 WAIT_S = 60
@@ -62,21 +54,10 @@ def is_rejected(queue):
 def drain(cluster, expected):
     """Run a worker of each framework, and check that each step runs once."""
     directory = cluster.directory
-    (directory / "ran").touch()
     with ExitStack() as stack:
         queue = stack.enter_context(Client(url(cluster)))
         wait_for(lambda: is_rejected(queue), WAIT_S, "the rejection of producers")
-        for name, arguments in WORKERS.items():
-            own = {} if name == "django" else {"BACKLOG_FRAMEWORK": name}
-            worker = subprocess.Popen(
-                [sys.executable, *arguments.split()],
-                cwd=directory,
-                env=os.environ | {"RAFTD_URL": url(cluster), **own},
-                stdout=stack.enter_context((directory / f"{name}.log").open("w")),
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
-            stack.callback(kill, worker)
+        start_workers(stack, cluster)
 
         def count_runs():
             return Counter((directory / "ran").read_text().split())
