@@ -77,15 +77,17 @@ def new_node(
     hosts: Iterable[str],
     days: int,
     key: ec.EllipticCurvePrivateKey | None = None,
+    absolute_names: Iterable[str] = (),
 ) -> CertifiedKey:
     """Create a node certificate for the host names and addresses in `hosts`.
 
-    A key is generated unless `key` is given. Raises RaftdError.
+    Only `absolute_names` keep a final dot. A key is generated unless `key` is given. Raises
+    RaftdError.
     """
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(node_uri(cluster, node))]
     # RFC 5280 does not allow the final dot of an absolute name, and some versions of Go reject it.
     relative = (host.removesuffix(".") for host in hosts)
-    for host in dict.fromkeys([*relative, "localhost", "127.0.0.1", "::1"]):
+    for host in dict.fromkeys([*relative, *absolute_names, "localhost", "127.0.0.1", "::1"]):
         try:
             names.append(x509.IPAddress(ipaddress.ip_address(host)))
         except ValueError:
@@ -228,6 +230,15 @@ def find_certificates(directory: Path) -> Iterator[tuple[Path, x509.Certificate]
     for path in sorted(directory.glob("*.pem")):
         with suppress(RaftdError):  # files without certificates, such as crl.pem
             yield from ((path, certificate) for certificate in read_certificates(path))
+
+
+def has_host_name(path: Path, host: str) -> bool:
+    """Return whether a file has a readable certificate with exactly this host name."""
+    with suppress(RaftdError, x509.ExtensionNotFound, ValueError):
+        extensions = read_certificates(path)[0].extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return x509.DNSName(_encode_host(host)) in names
+    return False
 
 
 def read_revocation_lists(directory: Path) -> list[x509.CertificateRevocationList]:

@@ -125,7 +125,14 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
     A client certificate is renewed if it is in the directory with its key and is not revoked.
     """
     from raftd.config import load
-    from raftd.pki.authority import find_certificates, new_client, new_node, reusable_key, save
+    from raftd.pki.authority import (
+        find_certificates,
+        has_host_name,
+        new_client,
+        new_node,
+        reusable_key,
+        save,
+    )
     from raftd.pki.certificates import find_uris
     from raftd.pki.uris import find_user
 
@@ -140,9 +147,16 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
     for id in node or loaded.nodes:
         name, hosts = f"node-{id}", _find_hosts(loaded, id)
         key = reusable_key(directory, name)
-        signed = new_node(authority, loaded.cluster, id, hosts, days, key)
+        host = loaded.address(id).host
+        keeps_dot = host.endswith(".") and has_host_name(directory / f"{name}.pem", host)
+        signed = new_node(authority, loaded.cluster, id, hosts, days, key, [host] * keeps_dot)
         save(directory, name, signed)
         note = f"; generated a new {name}.key: copy both files" if key is None else ""
+        if keeps_dot:
+            note += (
+                f"; kept the final dot of {host!r}, which Python clients before 0.4.0 need and "
+                f"some Go clients reject: to omit it, delete {name}.pem and renew again"
+            )
         _print_expiry(directory, name, signed, note)
     for path, certificate in [] if node else [*find_certificates(directory)]:
         user = find_user(loaded.cluster, find_uris(certificate))

@@ -132,6 +132,27 @@ def test_renew_keeps_keys_and_check_reports_expiry(directory):
     assert "node 1: " in run_tls("check -c c.yaml").output
 
 
+def test_renew_keeps_a_name_with_a_final_dot_until_the_certificate_is_deleted(directory):
+    def read_names():
+        extensions = read_certificates(path)[0].extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return set(names.get_values_for_type(x509.DNSName)) - {"localhost"}
+
+    (directory / "c.yaml").write_text(CONFIG.replace("queue.example", "queue.example."))
+    run_tls("init -c c.yaml")
+    tls, path = directory / "tls", directory / "tls/node-2.pem"
+    assert read_names() == {"queue.example"}
+    authority = CertifiedKey(read_certificates(tls / "ca.pem")[0], read_key(tls / "ca.key"))
+    old = new_node(authority, "demo", 2, [], 9, absolute_names=["queue.example.", "former."])
+    save(tls, "node-2", old)
+    assert "delete node-2.pem and renew again" in run_tls("renew -c c.yaml").output
+    assert read_names() == {"queue.example", "queue.example."}
+    path.unlink()
+    assert ";" not in run_tls("renew -c c.yaml").output
+    assert read_names() == {"queue.example"}
+    assert read_key(tls / "node-2.key").public_key() == old.key.public_key()
+
+
 @pytest.mark.parametrize("name", ["", "..", "a/b", "a\nb", "ca", "crl", "node-1", "-x"])
 def test_client_names_that_conflict_with_files_are_rejected(directory, name):
     run_tls("init -c c.yaml")
