@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from math import inf
 from typing import Any
 
 import msgspec
@@ -36,6 +37,12 @@ from raftd.web.v1.tube_listing import SORT_CACHE_S, TubePage, TubeTable
 from tests.node.harness import Client, follower, started
 from tests.node.monitoring.harness import Queue
 from tests.web.calls import FakeCall, FakeStream, begin
+
+
+@pytest.fixture(autouse=True)
+def ignore_real_time(monkeypatch):
+    """Keep a busy machine from delaying summaries: their cost is measured in real time."""
+    monkeypatch.setattr("raftd.web.dashboard.summary.MAX_PAGE_CPU_SHARE", inf)
 
 
 class Page:
