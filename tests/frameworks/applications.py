@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import signal
 import time
 from pathlib import Path
@@ -21,6 +22,7 @@ def work(name):
     """Record the start and the end of a task in files of the current directory.
 
     The task `blocked` runs until the file `unblock` exists. The task `fatal` kills the worker.
+    Tasks whose names start with `brief` take up to 30 ms.
     """
     Path("pid").write_text(str(os.getpid()))
     with open("started", "a") as file:
@@ -29,6 +31,8 @@ def work(name):
         os.killpg(0, signal.SIGKILL)
     while name == "blocked" and not Path("unblock").exists():
         time.sleep(0.01)
+    if name.startswith("brief"):
+        time.sleep(random.uniform(0, 0.03))
     with open("done", "a") as file:
         file.write(f"{name}\n")
 
@@ -41,7 +45,7 @@ def create_celery(url, prefetch):
         set_as_current=False,
         broker_transport="raftd.kombu:Transport",
         task_default_queue=TUBE,
-        task_acks_late=True,
+        task_acks_late=not os.environ.get("WORKER_EARLY_ACK"),
         task_reject_on_worker_lost=True,
         worker_prefetch_multiplier=prefetch,
     )

@@ -18,6 +18,7 @@ from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import url
 from tests.frameworks.applications import CREATE, TUBE, WORKERS
 from tests.frameworks.harness import kill
+from tests.frameworks.restarts import restart_worker
 
 FRAMEWORKS = os.environ.get("RAFTD_FRAMEWORKS", "celery").split(",")
 OUTAGE_S = float(os.environ.get("RAFTD_OUTAGE_S", "1"))
@@ -166,3 +167,12 @@ def test_task_that_kills_its_worker_becomes_a_dead_letter(scenario):
     scenario.start("fatal", policy=policy, session_timeout_ms=1_000)
     scenario.finish(interrupted=["fatal"], dead=["fatal"])
     assert scenario.queue.stats("dead").ready == 1
+
+
+@pytest.mark.load
+@pytest.mark.parametrize("name", ["celery-prefork", "celery-solo", "dramatiq", "taskiq"])
+def test_graceful_restarts_of_a_busy_worker(name, tmp_path):
+    framework = name.partition("-")[0]
+    pytest.importorskip(framework, reason=f"requires pip install 'raftd[{framework}]'")
+    outcome = restart_worker(name, 1, tmp_path, backlog=60)
+    assert (outcome.repeated, outcome.lost, outcome.failed_stops) == (0, 0, 0)
