@@ -24,7 +24,7 @@ from dramatiq.errors import (
     QueueNotFound,
 )
 from dramatiq.middleware import TimeLimit
-from dramatiq.results import ResultBackend, ResultMissing, ResultTimeout
+from dramatiq.results import ResultBackend, ResultFailure, ResultMissing, Results, ResultTimeout
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 
 from raftd.client import Client, Job, TooLarge
@@ -38,6 +38,7 @@ from raftd.client.brokers.attempts import (
     report_unpublished,
     set_attempt,
 )
+from raftd.client.brokers.links import Ending, ResultLinks, is_connected_to
 from raftd.client.brokers.store import ResultStore
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
@@ -163,7 +164,7 @@ class RaftdBroker(Broker):
             self._put(message, delay)
 
     def _put(self, message: Message, delay: int | None) -> None:
-        publish(
+        id = publish(
             self.client,
             message.queue_name,
             message.encode(),
@@ -172,11 +173,26 @@ class RaftdBroker(Broker):
             key=str(uuid4()),
             **self._find_job_options(message),
         )
+        backend = self._find_result_backend(message)
+        if id is not None and backend is not None and is_connected_to(self.client, backend.url):
+            key = backend.build_message_key(message)
+            ResultLinks(self.client, backend.namespace).set(key, id, (delay or 0) / 1000)
+
+    def _find_result_backend(self, message: Message) -> RaftdResultBackend | None:
+        """Return the backend for the result of a message, or None unless raftd stores one."""
+        for results in self.middleware:
+            if isinstance(results, Results) and isinstance(results.backend, RaftdResultBackend):
+                is_stored = self._find_options(message).get("store_results", results.store_results)
+                return results.backend if is_stored else None
+        return None
+
+    def _find_options(self, message: Message) -> ChainMap[str, Any]:
+        actor = self.actors.get(message.actor_name)
+        return ChainMap(message.options, actor.options if actor else {})
 
     def _find_job_options(self, message: Message) -> dict[str, Any]:
         """Return the arguments of a put that the options of a message or its actor specify."""
-        actor = self.actors.get(message.actor_name)
-        options = ChainMap(message.options, actor.options if actor else {})
+        options = self._find_options(message)
         group, limit_ms = options.get("broker_group"), options.get("broker_time_limit")
         return {
             "group": "" if group is None else group,
@@ -311,13 +327,18 @@ class RaftdResultBackend(ResultBackend):
     ) -> Any:
         """Return the result of a message. With `block`, wait for up to `timeout` milliseconds.
 
-        A wait raises ResultGone if the result was evicted.
+        Raises ResultFailure if the message's job has ended without a result. A wait raises
+        ResultGone if the result was evicted.
         """
         store = ResultStore(shared_client(self.url), self.namespace)
         key = self.build_message_key(message)
         timeout_ms = DEFAULT_TIMEOUT if timeout is None else timeout
         with _convert_errors():
             data = store.wait(key, timeout_ms / 1000) if block else store.get(key)
+            if data is None and not block:
+                data = store.find_ending(key)
+        if isinstance(data, Ending):
+            raise ResultFailure(data.text, "RaftdError", data.text)
         if data is None:
             raise ResultTimeout(message) if block else ResultMissing(message)
         return self.unwrap_result(self.encoder.decode(data))
@@ -329,3 +350,4 @@ class RaftdResultBackend(ResultBackend):
         with _convert_errors(), record_errors():
             ttl_s = check_ttl(float(ttl) / 1000)  # Dramatiq's Redis backend also accepts text
             persist(client, partial(store.set, message_key, value, ttl_s))
+        store.links.remove(message_key)

@@ -30,7 +30,7 @@ from taskiq import (
 from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import ResultGetError
 
-from raftd.client import AsyncClient, AsyncJob, ResultGone
+from raftd.client import AsyncClient, AsyncJob, RaftdError, ResultGone
 from raftd.client.brokers.attempts import (
     TaskAttempt,
     current_attempt,
@@ -41,6 +41,7 @@ from raftd.client.brokers.attempts import (
     set_attempt,
 )
 from raftd.client.brokers.early_acks import EarlyAckWarning
+from raftd.client.brokers.links import Ending, ResultLinks, is_connected_to
 from raftd.client.brokers.store import AsyncResultStore
 from raftd.client.brokers.support import SILENCE_LIMIT_S, TASK_TTR_S, check_ttl
 
@@ -232,14 +233,13 @@ class RaftdBroker(AsyncBroker):
 
     async def kick(self, message: BrokerMessage) -> None:
         """Put a task into the queue."""
-        await publish_async(
-            await self._clients.get(),
-            message.labels.get("queue_name") or self._tube,
-            message.message,
-            ttr=TASK_TTR_S,
-            key=str(uuid4()),
-            **_find_job_options(message.labels),
+        client, options = await self._clients.get(), _find_job_options(message.labels)
+        tube = message.labels.get("queue_name") or self._tube
+        id = await publish_async(
+            client, tube, message.message, ttr=TASK_TTR_S, key=str(uuid4()), **options
         )
+        if isinstance(self.result_backend, RaftdResultBackend):
+            self.result_backend._link(client, message.task_id, id, options.get("delay", 0))
         if (attempt := _find_attempt()) is not None and attempt.ended_id == message.task_id:
             attempt.error = None  # the retry publishes all messages again
 
@@ -267,33 +267,43 @@ class RaftdResultBackend(AsyncResultBackend):
         result_ttl: float | None = 86_400,
     ) -> None:
         self._clients = _Clients(url)
+        self._url = url
         self._namespace = namespace
         self._ttl_s = check_ttl(result_ttl)
 
     async def shutdown(self) -> None:
         await self._clients.close()
 
+    def _link(self, client: AsyncClient, task_id: str, job_id: int, delay_s: float) -> None:
+        if is_connected_to(client, self._url):
+            ResultLinks(client, self._namespace).set(f"result {task_id}", job_id, delay_s)
+
     async def set_result(self, task_id: str, result: TaskiqResult[Any]) -> None:
         await self._set(f"result {task_id}", result.model_dump_json())
+        ResultLinks(await self._clients.get(), self._namespace).remove(f"result {task_id}")
 
     async def is_result_ready(self, task_id: str) -> bool:
         """Return whether a task has ended, even if its result was evicted."""
         try:
-            return await self._get(f"result {task_id}", raise_if_evicted=True) is not None
+            return await self._find_result(task_id) is not None
         except ResultGone:
             return True
 
     async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[Any]:
         """Return the result of a task. Raises ResultGetError if it is not stored.
 
-        If the result was evicted, the cause of that error is ResultGone.
+        If the result was evicted, the cause of that error is ResultGone. If the task's job has
+        ended without a result, the result is an error.
         """
         try:
-            data = await self._get(f"result {task_id}", raise_if_evicted=True)
+            data = await self._find_result(task_id)
         except ResultGone as error:
             raise ResultGetError from error
         if data is None:
             raise ResultGetError
+        if isinstance(data, Ending):
+            failure = RaftdError(data.text)
+            return TaskiqResult(is_err=True, return_value=None, execution_time=0, error=failure)
         result = TaskiqResult.model_validate_json(data)
         if not with_logs:
             result.log = None
@@ -303,12 +313,15 @@ class RaftdResultBackend(AsyncResultBackend):
         await self._set(f"progress {task_id}", progress.model_dump_json())
 
     async def get_progress(self, task_id: str) -> TaskProgress[Any] | None:
-        data = await self._get(f"progress {task_id}")
+        data = await (await self._open_store()).get(f"progress {task_id}")
         return None if data is None else TaskProgress.model_validate_json(data)
 
-    async def _get(self, key: str, raise_if_evicted: bool = False) -> bytes | None:
-        store = AsyncResultStore(await self._clients.get(), self._namespace)
-        return await store.get(key, raise_if_evicted=raise_if_evicted)
+    async def _find_result(self, task_id: str) -> bytes | Ending | None:
+        store, key = await self._open_store(), f"result {task_id}"
+        return await store.get(key, raise_if_evicted=True) or await store.find_ending(key)
+
+    async def _open_store(self) -> AsyncResultStore:
+        return AsyncResultStore(await self._clients.get(), self._namespace)
 
     async def _set(self, key: str, text: str) -> None:
         client = await self._clients.get()

@@ -59,7 +59,12 @@ USED = [
             *("_lookup", "_new_queue", "_purge", "_queue_bind", "_restore", "_size"),
         ),
     ),
-    ("raftd.celery.backend", "celery.backends.base:KeyValueStoreBackend", ("_set_with_state",)),
+    (
+        "raftd.celery.backend",
+        "celery.backends.base:KeyValueStoreBackend",
+        ("_ensure_not_eager", "_get_task_meta_for", "_set_with_state"),
+    ),
+    ("raftd.celery.backend", "celery.result:AsyncResult", ("_cache", "_maybe_set_cache")),
     ("raftd.celery.pools", "celery.concurrency.asynpool:AsynPool", ("_cache",)),
     ("raftd.celery.pools", "billiard.pool:ApplyResult", ("_write_to",)),
     ("raftd.dramatiq", "dramatiq.results:ResultBackend", ("_store",)),

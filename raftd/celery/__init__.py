@@ -11,4 +11,5 @@ Read the files in this order:
 2. `pools.py`: makes sure that the worker acknowledges each task that has run.
 3. `backend.py`: stores results in a `ResultStore`, and sends the callbacks of chords.
 4. `chords.py`: records the finished members of a chord.
+5. `endings.py`: finds the results that never arrive if a job is dead, cancelled or expired.
 """

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from math import inf
+from time import time
 from typing import Any, TypeVar
 
 from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
-from celery.result import GroupResult, allow_join_result, result_from_tuple
+from celery.result import GroupResult, ResultSet, allow_join_result, result_from_tuple
 from kombu.utils.encoding import ensure_bytes
+from kombu.utils.functional import LRUCache
 
-from raftd.celery import signals  # noqa: F401 - marks the puts of tasks as follow-ups
+from raftd.celery import endings, signals  # noqa: F401 - `signals` marks follow-up puts
 from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState
-from raftd.client import Client, RaftdError, Refused
+from raftd.client import Client, RaftdError, Refused, ResultGone
 from raftd.client.brokers.attempts import TaskAttempt, current_attempt, persist
 from raftd.client.brokers.bounded import bound_outside_worker
+from raftd.client.brokers.links import Ending, ResultLinks, is_connected_to
 from raftd.client.brokers.store import ResultStore
 from raftd.client.brokers.support import celery_worker_created, check_ttl, shared_client
 from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS, describe_error
@@ -36,6 +40,10 @@ Meta = dict[str, Any]
 _MIN_CHORD_S = 7 * 86_400
 #: A namespace is part of a tube name. With a semicolon, it could match the grants of another one.
 _NAMESPACE = re.compile(r"[A-Za-z0-9_.-]{1,100}")
+#: The state of a task whose result was evicted. With FAILURE, the rest of its workflow would fail.
+EVICTED = "EVICTED"
+#: Maximum number of lazy headers that a sender remembers. An error can leave one unfinished.
+_MAX_LAZY_HEADERS = 100
 
 
 class _WorkerAttempt(TaskAttempt):
@@ -71,11 +79,15 @@ def _report_for_worker(task_id: str) -> Iterator[None]:
 class RaftdBackend(KeyValueStoreBackend):
     """Task results, groups and chords in the tube `results;NAMESPACE`."""
 
+    READY_STATES = states.READY_STATES | {EVICTED}
+    #: Only then does Celery call the callbacks of a group's `then`.
+    is_async = True
     supports_autoexpire = supports_native_join = True
     supports_failure_expires = supports_result_compression = True
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
+        self._lazy_headers = LRUCache(_MAX_LAZY_HEADERS)  # by group id
         transport_options = self.app.conf.get("result_backend_transport_options") or {}
         self._namespace = transport_options.get("namespace", DEFAULT_NAMESPACE)
         if not (isinstance(self._namespace, str) and _NAMESPACE.fullmatch(self._namespace)):
@@ -146,7 +158,7 @@ class RaftdBackend(KeyValueStoreBackend):
         return self._persist(partial(self._values.get, key.decode()))
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        return [self.get(key) for key in keys]
+        return self._persist(partial(self._values.get_many, [key.decode() for key in keys]))
 
     def set(self, key: bytes, value: bytes | str) -> None:
         self._set_with_state(key, value, states.SUCCESS)
@@ -157,9 +169,61 @@ class RaftdBackend(KeyValueStoreBackend):
         # Readers would take the eviction of an unfinished task's state for that of its result.
         store = partial(self._values.set, is_pinned=state not in states.READY_STATES)
         self._persist(partial(store, key.decode(), ensure_bytes(value), ttl_s or None))
+        if state in states.READY_STATES:
+            self._values.links.remove(key.decode())
 
     def delete(self, key: bytes) -> None:
         self._persist(partial(self._values.delete, key.decode()))
+        self._persist(partial(self._values.delete_link, key.decode()))
+
+    # -- tasks without a result ---------------------------------------------------------------
+
+    def _to_key(self, task_id: str) -> str:
+        return self.get_key_for_task(task_id).decode()
+
+    def _to_header_key(self, group_id: str) -> str:
+        return self.get_key_for_chord(group_id).decode()
+
+    def on_task_call(self, producer: Any, task_id: str) -> Meta:
+        """Arrange that the result of the task that is being sent is linked to its job."""
+        endings.sent_task.set(endings.SentTask(task_id, partial(self._task_sent, producer)))
+        return {}
+
+    def _task_sent(self, producer: Any, task_ids: list[str], group_id: str | None) -> None:
+        if (job := getattr(producer.channel, "last_put", None)) is None:
+            return
+        client, keys = producer.channel.connection.raftd, [self._to_key(id) for id in task_ids]
+        if not is_connected_to(client, self.url):
+            return
+        links = ResultLinks(client, self._namespace)
+        for key in keys:
+            links.set(key, job.id, job.run_at.timestamp() - time() if job.run_at else 0)
+        if group_id is not None and (header := self._lazy_headers.get(group_id)) is not None:
+            header.keys += keys[1:] or keys
+            if header.size is not None:
+                links.set(self._to_header_key(group_id), header.keys)
+                if len(header.keys) >= header.size:
+                    del self._lazy_headers[group_id]
+
+    def _get_task_meta_for(self, task_id: str) -> Meta:
+        def read() -> Meta:
+            try:
+                value = self._values.get(self._to_key(task_id), raise_if_evicted=True)
+            except ResultGone as error:
+                return {"status": EVICTED, "result": error}
+            return (
+                self.decode_result(value) if value else {"status": states.PENDING, "result": None}
+            )
+
+        return self._persist(read)
+
+    def get_task_meta(self, task_id: str, cache: bool = True) -> Meta:
+        meta = super().get_task_meta(task_id, cache)
+        # While it reports a failure, Celery skips the members of a chord that have already failed.
+        if meta["status"] in self.READY_STATES or isinstance(current_attempt.get(), _WorkerAttempt):
+            return meta
+        ending = self._persist(partial(self._values.find_ending, self._to_key(task_id)))
+        return meta if ending is None else endings.to_meta(task_id, ending)
 
     # -- waiting ------------------------------------------------------------------------------
 
@@ -171,33 +235,59 @@ class RaftdBackend(KeyValueStoreBackend):
         no_ack: bool = True,
         on_message: Callable[[Meta], object] | None = None,
         on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: Container[str] = states.READY_STATES,
         **options: Any,
     ) -> Iterator[tuple[str, Meta]]:
         """Yield the id and the result of each task as it finishes. Raises TimeoutError.
 
-        Raises ResultGone if a result was evicted. `interval` only determines how often
-        `on_interval` is called.
+        Raises ResultGone if a result was evicted. Without `max_iterations`, `interval` only
+        determines how often `on_interval` is called.
         """
-        pending = {self.get_key_for_task(id).decode(): id for id in task_ids}
-        changes = self._values.watch(
-            list(pending), timeout, self._is_ready, interval or 0.5, on_interval
-        )
+        if max_iterations:
+            arguments = timeout, interval, no_ack, on_message, on_interval, max_iterations
+            yield from super().get_many(list(task_ids), *arguments, READY_STATES)
+            return
+
+        def is_ready(value: bytes) -> bool:
+            return self.decode(value)["status"] in READY_STATES
+
+        def to_meta(key: str, value: bytes | Ending) -> Meta:
+            if isinstance(value, Ending):
+                return endings.to_meta(pending[key], value)
+            return self.decode_result(value)
+
+        pending = {self._to_key(id): id for id in task_ids}
+        changes = self._values.watch(list(pending), timeout, is_ready, interval or 0.5, on_interval)
         try:
             for key, value in changes:
                 if on_message is not None:
-                    on_message(self.decode_result(value))
-                meta = self.decode_result(value)
+                    on_message(to_meta(key, value))
+                meta = to_meta(key, value)
                 if on_interval is not None and meta["status"] in states.PROPAGATE_STATES:
                     on_interval()  # raises the error of an earlier task, which is the cause
-                if meta["status"] in states.READY_STATES:
+                if isinstance(value, Ending) or meta["status"] in READY_STATES:
                     yield pending.pop(key), meta
         except CONNECTION_ERRORS as error:
             raise exceptions.TimeoutError(f"The operation timed out: {error}") from error
         if pending:
             raise exceptions.TimeoutError("The operation timed out.")
 
-    def _is_ready(self, value: bytes) -> bool:
-        return self.decode(value)["status"] in states.READY_STATES
+    def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
+        """Yield the results of a group. Each member keeps its result, and calls its callbacks."""
+        self._ensure_not_eager()
+        waiting: defaultdict[str, list[Any]] = defaultdict(list)
+        for member in result.results:
+            if isinstance(member, ResultSet):
+                yield member.id, member.results
+            elif member._cache:
+                yield member.id, member._cache
+            else:
+                waiting[member.id].append(member)
+        for id, meta in self.get_many(waiting, **options):
+            for member in waiting[id]:
+                member._maybe_set_cache(dict(meta))
+            yield id, meta
 
     def wait_for(
         self, task_id: str, timeout: float | None = None, *args: Any, **options: Any
@@ -213,9 +303,8 @@ class RaftdBackend(KeyValueStoreBackend):
 
     def _chord(self, group_id: str) -> ChordState:
         ttl_s = self.prepare_expires(self.app.conf.get("result_chord_expires"))
-        key = self.get_key_for_chord(group_id).decode()
         ttl_s = max(ttl_s, _MIN_CHORD_S) if ttl_s else None
-        return ChordState(self._client, self._namespace, key, ttl_s)
+        return ChordState(self._client, self._namespace, self._to_header_key(group_id), ttl_s)
 
     def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **options: Any) -> None:
         """Start a chord. If its header has nested groups, store their structure."""
@@ -224,13 +313,22 @@ class RaftdBackend(KeyValueStoreBackend):
         # A redelivered task sends the same chord again, which must not repeat the callback.
         if not (task and (task.request.delivery_info or {}).get("redelivered")):
             self._persist(self._chord(group_id).restart)
+        links, key = self._values.links, self._to_header_key(group_id)
+        for task_id in endings.find_last_ids(body):
+            links.set(self._to_key(task_id), [key])
         # Other types are lazy, and must not be evaluated here.
-        if type(results) in (list, tuple) and any(isinstance(r, GroupResult) for r in results):
+        if type(results) not in (list, tuple):
+            self._lazy_headers[group_id] = endings.LazyHeader()
+            return
+        links.set(key, [self._to_key(member.id) for member in endings.flatten(results)])
+        if any(isinstance(result, GroupResult) for result in results):
             header = self.encode(self.app.GroupResult(group_id, results).as_tuple())
             self._persist(partial(self._chord(group_id).set_header, ensure_bytes(header)))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         self._persist(partial(self._chord(group_id).set_size, chord_size))
+        if (header := self._lazy_headers.get(group_id)) is not None:
+            header.size = chord_size
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._persist(partial(self._chord(chord_id).extend, result.id))
@@ -260,6 +358,7 @@ class RaftdBackend(KeyValueStoreBackend):
                 self._fail(request.group, callback, error, "Callback error")
                 return  # the member's job is buried. A kick sends the callback again.
         self._persist(chord.end)
+        self._values.links.remove(self._to_header_key(request.group))
 
     def _unpack(self, outcomes: list[bytes]) -> list[Any]:
         """Return the results in the order of the header. Raises ChordError if a member failed."""

@@ -14,7 +14,8 @@ from typing import NamedTuple
 from uuid import uuid4
 
 from raftd.client import Client
-from raftd.client.brokers.store import ResultStore, to_nested_name
+from raftd.client.brokers.store import ResultStore
+from raftd.client.brokers.store_names import to_nested_name
 
 DEFAULT_NAMESPACE = "celery"
 #: Seconds for which an ended chord ignores redelivered tasks.

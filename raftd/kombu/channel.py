@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from hashlib import blake2b
 from queue import Empty
@@ -64,6 +65,13 @@ class Lifetime(NamedTuple):
     session: int = 0
 
 
+class SentJob(NamedTuple):
+    """The job of a published message, and the time at which it is due."""
+
+    id: int
+    run_at: datetime | None
+
+
 class QoS(virtual.QoS):
     """The unacknowledged messages of a channel."""
 
@@ -93,6 +101,8 @@ class Channel(virtual.Channel):
     queue_order_strategy = "priority"
     #: Whether priority 0 runs first, as with Redis.
     reverse_priority = False
+    #: The job of the last published message, if it has exactly one.
+    last_put: SentJob | None = None
 
     def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
@@ -141,6 +151,7 @@ class Channel(virtual.Channel):
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any
     ) -> None:
+        self.last_put = None
         if exchange in event_exchanges and self._client.last_error:
             return  # monitoring events must not block the worker while no node is reachable
         self._inplace_augment_message(message, exchange, routing_key)
@@ -159,8 +170,9 @@ class Channel(virtual.Channel):
         queues = persist(client, partial(self._lookup, exchange, routing_key))
         tubes = sorted({to_tube(queue or "") for queue in queues})
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
+        job_options = find_job_options(message)
         for start in range(0, len(tubes), step):
-            publish(
+            id = publish(
                 client,
                 tubes[start],
                 body,
@@ -169,8 +181,10 @@ class Channel(virtual.Channel):
                 ttr=TASK_TTR_S,
                 priority=to_priority(-level if self.reverse_priority else level),
                 key=blake2b(f"{key} {tubes[start]}".encode(), digest_size=16).hexdigest(),
-                **find_job_options(message),
+                **job_options,
             )
+            if id is not None and len(tubes) == 1:
+                self.last_put = SentJob(id, job_options["run_at"])
 
     # -- consume ------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from functools import partial
 from unittest.mock import Mock, patch
 from uuid import uuid4
 
@@ -16,6 +17,7 @@ from raftd.celery.chords import ChordState  # noqa: E402
 from raftd.client import Refused, ResultGone  # noqa: E402
 from raftd.client.brokers.attempts import TaskAttempt, current_attempt  # noqa: E402
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
+from raftd.client.core.core import Core  # noqa: E402
 from raftd.testing.local_cluster import wait_for  # noqa: E402
 from tests.client.harness import record_puts, reject_operations  # noqa: E402
 from tests.frameworks.harness import evict_values  # noqa: E402
@@ -44,6 +46,10 @@ def take_requests(app):
             args, _, embedded = message.payload
             requests.append(Context(message.headers, args=args, **embedded))
     return requests
+
+
+def without_links(puts):
+    return [put for put in puts if not (put.unique and put.unique.key.startswith("link "))]
 
 
 def start_chord(app, size, body=None):
@@ -186,7 +192,9 @@ def test_only_values_of_unfinished_work_are_pinned(app, monkeypatch):
     app.backend.mark_as_started(member.id)
     app.backend.add_to_chord(member.group, app.AsyncResult("extra"))
     finish(app, member, Context(vars(member), id="extra", args=[1]))
-    pins = [(put.unique.key.split()[-1], put.is_pinned) for put in puts if put.unique]
+    pins = [
+        (put.unique.key.split()[-1], put.is_pinned) for put in without_links(puts) if put.unique
+    ]
     assert pins == [
         ("size", True),
         (f"celery-task-meta-{member.id}", True),
@@ -221,7 +229,8 @@ def test_get_of_an_evicted_result_fails(app, monkeypatch):
     for waiting in (result, app.GroupResult("group", [result])):
         with pytest.raises(ResultGone, match="celery-task-meta-evicted"):
             waiting.get(timeout=WAIT_S)
-    assert result.state == "PENDING"
+    assert (result.state, result.ready(), result.successful()) == ("EVICTED", True, False)
+    result.maybe_throw()  # as a later task of its workflow does
 
 
 def test_only_puts_of_workers_are_follow_ups(app, monkeypatch):
@@ -234,7 +243,7 @@ def test_only_puts_of_workers_are_follow_ups(app, monkeypatch):
     app.send_task("producer")
     monkeypatch.setattr(celery_worker_created, "is_set", lambda: True)
     app.send_task("errback")
-    assert [put.is_follow_up for put in puts] == [False, True, False, True]
+    assert [put.is_follow_up for put in without_links(puts)] == [False, True, False, True]
 
 
 @pytest.mark.parametrize("prefix", ["", "not:a:tube:name"])
@@ -286,3 +295,54 @@ def test_worker_calls_errbacks_if_it_cannot_store_a_failure(app, monkeypatch, ca
     app.backend.mark_as_failure("large", KeyError("x" * 1_100_000), request=request)
     assert [request.task for request in take_requests(app)] == ["errback"]
     assert "could not store the state of task large: TooLarge" in caplog.text
+
+
+def test_worker_fails_the_chord_of_a_task_whose_job_is_already_dead(app, monkeypatch):
+    header = [app.signature("first") | app.signature("second")]
+    result = celery.chord(header, app.signature("callback"), app=app).delay()
+    with app.connection_for_read() as connection:
+        message = connection.SimpleQueue(app.conf.task_default_queue).get(timeout=WAIT_S)
+        message.reject()
+    monkeypatch.setattr("raftd.client.brokers.links._BURIED_S", 0)
+    monkeypatch.setattr(celery_worker_created, "is_set", lambda: True)
+    request = Context(message.headers | message.payload[2])
+    app.backend.mark_as_failure(request.id, KeyError("too slow"), request=request)
+    assert "too slow" in str(app.AsyncResult(result.id).get(timeout=WAIT_S, propagate=False))
+
+
+def test_group_checks_its_timeout_between_batches_of_members(app, monkeypatch):
+    group = app.GroupResult("large", [app.AsyncResult(f"large-{n}") for n in range(1_000)])
+    puts = record_puts(monkeypatch)
+    with (
+        patch.object(Core, "read", autospec=True, side_effect=Core.read) as read,
+        pytest.raises(celery.exceptions.TimeoutError),
+    ):
+        group.get(timeout=1e-6)
+    assert (len(puts), read.call_count <= 100) == (0, True)
+
+
+def test_finished_group_is_returned_after_its_timeout(app):
+    app.backend.mark_as_done("finished", 1)
+    assert app.GroupResult("finished", [app.AsyncResult("finished")]).get(timeout=1e-6) == [1]
+
+
+def test_group_calls_its_callbacks_and_keeps_the_results_of_its_members(app):
+    group = celery.group([app.signature("member", [n]) for n in range(2)], app=app).delay()
+    called = []
+    for result in (group, *group.results):
+        result.then(lambda result: called.append(result.id))
+    finish(app, *take_requests(app))
+    assert group.get(timeout=WAIT_S) == [0, 1]
+    assert sorted(called) == sorted(result.id for result in (group, *group.results))
+    for member in group.results:
+        app.backend.forget(member.id)
+    assert group.successful()
+    assert group.get(timeout=WAIT_S) == [0, 1]
+
+
+def test_get_many_applies_max_iterations_and_ready_states(app):
+    app.backend.mark_as_done("many-done", 1)
+    app.backend.mark_as_started("many-started")
+    get_many = partial(app.backend.get_many, ["many-done", "many-started"], 5, 0.001)
+    assert dict(get_many(max_iterations=2)).keys() == {"many-done"}
+    assert len(dict(get_many(READY_STATES={"SUCCESS", "STARTED"}))) == 2

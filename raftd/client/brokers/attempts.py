@@ -154,17 +154,21 @@ async def persist_async(client: Driver, call: Callable[[], Awaitable[T]]) -> T:
                 await asyncio.sleep(backoff.wait_s(error))
 
 
-def publish(client: Client, tube: str, body: bytes, **options: Any) -> None:
-    """Put a message with `persist`. `options` must include `key`, `ttr` and `priority`."""
+def publish(client: Client, tube: str, body: bytes, **options: Any) -> int | None:
+    """Put a message with `persist`, and return the id of its job if that is known.
 
-    def put() -> None:
+    `options` must include `key`, `ttr` and `priority`.
+    """
+
+    def put() -> int | None:
         # An earlier try may have put the job, or the tubes for `only_existing` may be gone.
         with suppress(KeyReused, NotFound):
-            client.put(tube, body, **options)
+            return client.put(tube, body, **options)
+        return None
 
-    persist(client, put)
+    return persist(client, put)
 
 
-async def publish_async(client: AsyncClient, tube: str, body: bytes, **options: Any) -> None:
+async def publish_async(client: AsyncClient, tube: str, body: bytes, **options: Any) -> int:
     """Put a message. See `publish`."""
-    await persist_async(client, partial(client.put, tube, body, **options))
+    return await persist_async(client, partial(client.put, tube, body, **options))

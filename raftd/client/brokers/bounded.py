@@ -25,22 +25,25 @@ class BoundedClient(Client):
         self.core = client.core
         self._client = client
         self._limit_s = timeout_s
-        self._lock = client._lock
+        self._lock, self._new_queue = client._lock, client._new_queue
 
     def _start_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
-        self._client._start_call(call, done)
+        self._client._start_call(self._bound(call), done)
 
     def _flush(self) -> None:
         self._client._flush()
 
     def _call(self, call: Call[T]) -> T:
+        return self._client._call(self._bound(call))
+
+    def _bound(self, call: Call[T]) -> Call[T]:
         changes: dict[str, Any] = {"is_checked": True}
         if self._limit_s is not None and call.wait_s is not None:
             changes["wait_s"] = call.wait_s + self._limit_s - self._client._timeout_s
         put = call.fallback or call.operation
         if isinstance(put, operations.Put) and put.headers:
             changes["fallback"] = replace(put, headers=())
-        return self._client._call(replace(call, **changes))
+        return replace(call, **changes)
 
 
 def bound_outside_worker(client: Client, timeout_s: float | None) -> Client:

@@ -11,6 +11,8 @@ its two steps, the signal expires.
 The cluster evicts the oldest values and signals when it needs their memory, except for pinned
 values, which count as part of the queue. A wait for an evicted value raises ResultGone.
 
+A reader also follows the links in `links.py`, to learn of a value that will never be stored.
+
 All methods are idempotent. Times are in seconds, and a `ttl` of None means no expiration.
 """
 
@@ -19,36 +21,38 @@ from __future__ import annotations
 import asyncio
 import queue
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from hashlib import blake2b
 from itertools import islice
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from raftd.client.brokers.batches import BATCH_SIZE, call_all
+from raftd.client.brokers.links import Ending, ResultLinks
+from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.base import Call
-from raftd.client.errors import CONNECTION_ERRORS, NotFound, ResultGone, TimedOut
+from raftd.client.errors import CONNECTION_ERRORS, NotFound, RaftdError, ResultGone, TimedOut
 from raftd.client.results import JobInfo, UniquePutResult
-from raftd.limits import MAX_UNIQUE_KEY_LENGTH
 from raftd.schema.search import Search
-from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 from raftd.wire.client import JobFound
 from raftd.wire.client import JobInfo as JobMessage
-from raftd.wire.line import is_tube_name
 
 if TYPE_CHECKING:
     from raftd.client import AsyncClient, Client
 
-#: The delay of the jobs: a hundred years.
-_NEVER_S = 100 * 365 * 86_400
 #: The time to live of a signal, after which its readers read the value again.
 _SIGNAL_S = 60
 #: Minimum time between a reader's signals for an unchanged value. At the memory limit, a signal can
 #: be evicted immediately.
 _MIN_SIGNAL_INTERVAL_S = 0.1
+#: The first and the longest interval in seconds at which a waiting reader follows links.
+_FIRST_SEARCH_S, _MAX_SEARCH_S = 0.05, 2.0
+#: Maximum number of links that a waiting reader follows at a time.
+_SEARCHED_KEYS = 500
 
 IsFinal = Callable[[bytes], bool]
 
@@ -57,28 +61,8 @@ def _any_value(value: bytes) -> bool:
     return True
 
 
-def _digest(text: str) -> str:
-    return blake2b(text.encode(), digest_size=20).hexdigest()
-
-
-def _to_tube(name: str) -> str:
-    tube = RESULT_TUBE_PREFIX + name
-    return tube if is_tube_name(tube) else RESULT_TUBE_PREFIX + _digest(name)
-
-
-def to_nested_name(name: str, part: str) -> str:
-    """Return the name of a store whose tube matches the grants for `results;NAME;*`."""
-    nested = f"{name};{part}"
-    return nested if is_tube_name(RESULT_TUBE_PREFIX + nested) else f"{name};{_digest(part)}"
-
-
-def _unique(key: str, kind: str = "value") -> str:
-    unique = f"{kind} {key}"
-    return unique if len(unique) <= MAX_UNIQUE_KEY_LENGTH else f"{kind}#{_digest(key)}"
-
-
 def _signal(key: str) -> str:
-    return _unique(key, "signal")
+    return to_unique(key, "signal")
 
 
 def _put(
@@ -90,7 +74,7 @@ def _put(
     replace: bool = False,
     is_pinned: bool = False,
 ) -> Call[UniquePutResult]:
-    options: dict[str, Any] = {"delay": _NEVER_S, "ttl": ttl, "is_pinned": is_pinned}
+    options: dict[str, Any] = {"delay": NEVER_S, "ttl": ttl, "is_pinned": is_pinned}
     return job_calls.put_unique(tube, value, unique, "deleted", None, replace=replace, **options)
 
 
@@ -111,7 +95,7 @@ def _read(tube: str, key: str, raise_if_evicted: bool) -> Call[bytes | None]:
             )
         return None
 
-    return job_calls.read_unique(tube, _unique(key), convert)
+    return job_calls.read_unique(tube, to_unique(key), convert)
 
 
 class ResultStore:
@@ -119,25 +103,42 @@ class ResultStore:
 
     def __init__(self, client: Client, name: str) -> None:
         self._client = client
-        self._tube = _to_tube(name)
+        self._tube = to_tube(name)
+        self.links = ResultLinks(client, name)
 
     def set(self, key: str, value: bytes, ttl: float | None, *, is_pinned: bool = False) -> None:
         """Store a value, and wake its readers."""
         self._client._call(
-            _put(self._tube, _unique(key), value, ttl, replace=True, is_pinned=is_pinned)
+            _put(self._tube, to_unique(key), value, ttl, replace=True, is_pinned=is_pinned)
         )
         self._remove(_signal(key))
 
     def add(self, key: str, value: bytes, ttl: float | None, *, is_pinned: bool = False) -> bool:
         """Store a value unless the key has one, and return whether it did. No reader is woken."""
-        call = _put(self._tube, _unique(key), value, ttl, is_pinned=is_pinned)
+        call = _put(self._tube, to_unique(key), value, ttl, is_pinned=is_pinned)
         return self._client._call(call).is_new
 
     def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
         return self._client._call(_read(self._tube, key, raise_if_evicted))
 
+    def get_many(self, keys: Iterable[str], *, raise_if_evicted: bool = False) -> list[Any]:
+        return self._call_all([_read(self._tube, key, raise_if_evicted) for key in keys])
+
+    def _call_all(self, calls: list[Call[Any]]) -> list[Any]:
+        results = call_all(self._client, calls)
+        for result in results:
+            if isinstance(result, RaftdError):
+                raise result
+        return results
+
     def delete(self, key: str) -> None:
-        self._remove(_unique(key))
+        self._remove(to_unique(key))
+
+    def find_ending(self, key: str) -> Ending | None:
+        return self.links.find_endings(self._client, [key]).get(key)
+
+    def delete_link(self, key: str) -> None:
+        self._remove(to_unique(key, "link"))
 
     def _remove(self, unique: str) -> None:
         if (job := self._client.peek(tube=self._tube, unique=unique)) is not None:
@@ -163,10 +164,14 @@ class ResultStore:
     def clear(self) -> None:
         self._client.clear(self._tube, "delayed")
 
-    def wait(self, key: str, timeout: float | None, is_final: IsFinal = _any_value) -> bytes | None:
-        """Return the value as soon as it is final, or None after `timeout`."""
-        values = [value for _, value in self.watch([key], timeout, is_final) if is_final(value)]
-        return values[0] if values else None
+    def wait(
+        self, key: str, timeout: float | None, is_final: IsFinal = _any_value
+    ) -> bytes | Ending | None:
+        """Return the final value or the ending as soon as there is one, or None after `timeout`."""
+        for _, value in self.watch([key], timeout, is_final):
+            if isinstance(value, Ending) or is_final(value):
+                return value
+        return None
 
     def watch(
         self,
@@ -175,74 +180,124 @@ class ResultStore:
         is_final: IsFinal,
         interval: float = _SIGNAL_S,
         on_interval: Callable[[], object] | None = None,
-    ) -> Iterator[tuple[str, bytes]]:
+    ) -> Iterator[tuple[str, bytes | Ending]]:
         """Yield each key with its value as it changes, until all are final or `timeout` expires.
 
-        A value that is replaced quickly can be skipped. The wait outlasts an outage, and calls
-        `on_interval` every `interval` seconds.
+        An ending is final. A value that is replaced quickly can be skipped. The wait outlasts an
+        outage, and calls `on_interval` every `interval` seconds.
         """
         until_s = monotonic() + (inf if timeout is None else timeout)
         interval_s = monotonic() + interval
-        # gevent can patch `queue` and `time` after this module is imported.
-        changed: queue.SimpleQueue[str] = queue.SimpleQueue()
-        waits: dict[str, Callable[[Any], None]] = {}
-        seen: dict[str, bytes | None] = dict.fromkeys(keys)
-        read_s: dict[str, float] = {}  # the time of the last read that found no change
-        for key in seen:
-            changed.put(key)
+        watch = _Watch(self, keys, is_final, until_s)
         try:
-            while seen:
+            # Values that are already final are returned even after the timeout.
+            while watch.values and not (watch.is_waiting and monotonic() >= until_s):
                 if monotonic() >= interval_s:
-                    interval_s = monotonic() + interval
                     if on_interval is not None:
-                        on_interval()
+                        on_interval()  # can take longer than the interval
+                    interval_s = monotonic() + interval
                 try:
-                    key = changed.get(timeout=max(0, min(until_s, interval_s) - monotonic()))
-                    if (is_repeated := key in waits) and monotonic() >= until_s:
-                        return  # each value is read at least once
-                    if (
-                        pause_s := read_s.pop(key, -inf) + _MIN_SIGNAL_INTERVAL_S - monotonic()
-                    ) > 0:
-                        time.sleep(pause_s)  # limits the rate of signals for an unchanged value
-                    value = self._read_and_wait(key, is_final, changed, waits)
-                except queue.Empty:
-                    if monotonic() >= until_s:
-                        return
-                    continue
+                    yield from watch.step(min(until_s, interval_s))
                 except CONNECTION_ERRORS:
                     if self._client.core.is_closed or monotonic() >= until_s:
                         raise
-                    changed.put(key)
-                    continue
-                if is_repeated and value == seen[key]:
-                    read_s[key] = monotonic()
-                if value is not None and value != seen[key]:
-                    seen[key] = value
-                    yield key, value
-                if value is not None and is_final(value):
-                    del seen[key]
         finally:
-            for done in waits.values():
-                self._client._invoke(self._client.core.cancel_call, done)
+            watch.close()
 
-    def _read_and_wait(
-        self,
-        key: str,
-        is_final: IsFinal,
-        changed: queue.SimpleQueue[str],
-        waits: dict[str, Callable[[Any], None]],
-    ) -> bytes | None:
-        """Return a value. Unless it is final, arrange that its next change is put in `changed`."""
-        waits.pop(key, None)
-        if (value := self.get(key, raise_if_evicted=True)) is not None and is_final(value):
-            return value
-        signal = self._client._call(_put(self._tube, _signal(key), b"", _SIGNAL_S))
-        if (value := self.get(key, raise_if_evicted=True)) is None or not is_final(value):
-            # If the wait fails, the next read reports the cause.
-            waits[key] = done = lambda reply: changed.put(key)
-            with self._client._lock:
-                self._client._start_call(job_calls.wait(signal.id, None), done)
-        return value
+
+class _Watch:
+    """The keys that a reader waits for. A key is unread, needs a signal, or waits for a signal."""
+
+    def __init__(
+        self, store: ResultStore, keys: Iterable[str], is_final: IsFinal, until_s: float
+    ) -> None:
+        self._store, self._client = store, store._client
+        self._is_final = is_final
+        self._until_s = until_s
+        #: The last value of each key that is not final yet.
+        self.values: dict[str, bytes | None] = dict.fromkeys(keys)
+        self._unread = deque(self.values)
+        self._unsignalled: deque[str] = deque()
+        self._waits: dict[str, Callable[[Any], None]] = {}
+        self._changed = self._client._new_queue()  # the keys whose waits have ended
+        self._signal_s: dict[str, float] = {}  # the time of the last signal for an unchanged value
+        self._search_interval_s = _FIRST_SEARCH_S
+        self._search_s = monotonic() + _FIRST_SEARCH_S
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a value was not final when it was last read."""
+        return bool(self._unsignalled or self._waits)
+
+    def step(self, until_s: float) -> list[tuple[str, bytes | Ending]]:
+        """Process one batch of keys, or wait for a change until `until_s`. Return the changes."""
+        is_idle = not (self._unread or self._unsignalled)
+        with suppress(queue.Empty):
+            wait_s = max(0, min(until_s, self._search_s) - monotonic()) if is_idle else 0
+            while True:
+                if self._waits.pop(key := self._changed.get(timeout=wait_s), None):
+                    self._unread.append(key)
+                wait_s = 0
+        if self._unread:
+            return self._read(self._unread, needs_signals=False)
+        if self._unsignalled:
+            return self._read(self._unsignalled, needs_signals=True)
+        return self._search() if self._search_s <= monotonic() < self._until_s else []
+
+    def _read(self, source: deque[str], needs_signals: bool) -> list[tuple[str, bytes | Ending]]:
+        keys = list(islice(source, BATCH_SIZE))
+        signals = self._put_signals(keys) if needs_signals else {}
+        changes: list[tuple[str, bytes | Ending]] = []
+        for key, value in zip(keys, self._store.get_many(keys, raise_if_evicted=True), strict=True):
+            source.popleft()
+            if value is not None and value != self.values[key]:
+                self.values[key] = value
+                self._signal_s.pop(key, None)
+                changes.append((key, value))
+            if value is not None and self._is_final(value):
+                del self.values[key]
+            elif needs_signals:
+                self._start_wait(key, signals[key].id)
+            else:
+                self._unsignalled.append(key)
+        return changes
+
+    def _put_signals(self, keys: list[str]) -> dict[str, UniquePutResult]:
+        last_s = max(self._signal_s.get(key, -inf) for key in keys)
+        if (pause_s := last_s + _MIN_SIGNAL_INTERVAL_S - monotonic()) > 0:
+            time.sleep(pause_s)
+        self._signal_s |= dict.fromkeys(keys, monotonic())
+        calls = [_put(self._store._tube, _signal(key), b"", _SIGNAL_S) for key in keys]
+        return dict(zip(keys, self._store._call_all(calls), strict=True))
+
+    def _start_wait(self, key: str, signal: int) -> None:
+        # If the wait fails, the next read reports the cause.
+        self._waits[key] = done = lambda reply: self._changed.put(key)
+        with self._client._lock:
+            self._client._start_call(job_calls.wait(signal, None), done)
+
+    def _search(self) -> list[tuple[str, bytes | Ending]]:
+        """Follow the links of the keys that have waited longest for this."""
+        keys = list(islice(self.values, _SEARCHED_KEYS))
+        endings: dict[str, Ending] = {}
+        with suppress(*CONNECTION_ERRORS):
+            endings = self._store.links.find_endings(self._client, keys, self._until_s)
+        self._search_interval_s = min(2 * self._search_interval_s, _MAX_SEARCH_S)
+        self._search_s = monotonic() + self._search_interval_s
+        for key in keys:
+            value = self.values.pop(key)
+            if key in endings:
+                self._cancel(self._waits.pop(key))
+            else:
+                self.values[key] = value
+        return list(endings.items())
+
+    def _cancel(self, done: Callable[[Any], None]) -> None:
+        self._client._invoke(self._client.core.cancel_call, done)
+
+    def close(self) -> None:
+        for done in self._waits.values():
+            self._cancel(done)
 
 
 class AsyncResultStore:
@@ -250,20 +305,24 @@ class AsyncResultStore:
 
     def __init__(self, client: AsyncClient, name: str) -> None:
         self._client = client
-        self._tube = _to_tube(name)
+        self._tube = to_tube(name)
+        self.links = ResultLinks(client, name)
+
+    async def find_ending(self, key: str) -> Ending | None:
+        return await self.links.find_ending_async(self._client, key)
 
     async def set(self, key: str, value: bytes, ttl: float | None) -> None:
-        await self._client._call(_put(self._tube, _unique(key), value, ttl, replace=True))
+        await self._client._call(_put(self._tube, to_unique(key), value, ttl, replace=True))
         await self._remove(_signal(key))
 
     async def add(self, key: str, value: bytes, ttl: float | None) -> bool:
-        return (await self._client._call(_put(self._tube, _unique(key), value, ttl))).is_new
+        return (await self._client._call(_put(self._tube, to_unique(key), value, ttl))).is_new
 
     async def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
         return await self._client._call(_read(self._tube, key, raise_if_evicted))
 
     async def delete(self, key: str) -> None:
-        await self._remove(_unique(key))
+        await self._remove(to_unique(key))
 
     async def _remove(self, unique: str) -> None:
         if (job := await self._client.peek(tube=self._tube, unique=unique)) is not None:

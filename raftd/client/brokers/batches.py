@@ -1,0 +1,54 @@
+"""Several independent calls that share their round trips."""
+
+from __future__ import annotations
+
+import queue
+from collections.abc import Sequence
+from functools import partial
+from math import inf
+from threading import TIMEOUT_MAX
+from time import monotonic
+from typing import Any
+
+from raftd.client.calls.base import AwaitedJob, Call
+from raftd.client.drivers.thread import ThreadDriver
+from raftd.client.errors import CONNECTION_ERRORS, RaftdError, TimedOut
+
+#: Number of calls that are sent at a time. Other threads share the client's limit on requests.
+BATCH_SIZE = 64
+
+
+def call_all(client: ThreadDriver, calls: Sequence[Call[Any]], until_s: float = inf) -> list[Any]:
+    """Return the result or the rejection of each call.
+
+    Raises an exception if a call receives no reply, or none before the monotonic time `until_s`.
+    """
+    results: list[Any] = [None] * len(calls)
+    replies: queue.SimpleQueue[tuple[int, object]] = client._new_queue()
+
+    def reply_received(index: int, reply: object) -> None:
+        replies.put((index, reply))
+
+    for start in range(0, len(calls), BATCH_SIZE):
+        batch = calls[start : start + BATCH_SIZE]
+        with client._lock:
+            for index, call in enumerate(batch, start):
+                client._start_call(call, partial(reply_received, index))
+        for _ in batch:
+            try:
+                index, reply = replies.get(timeout=min(max(0, until_s - monotonic()), TIMEOUT_MAX))
+            except queue.Empty:
+                raise TimedOut("timed out waiting for a reply") from None
+            try:
+                results[index] = calls[index].parse(reply)
+            except RaftdError as error:
+                results[index] = to_rejection(calls[index], error)
+    return results
+
+
+def to_rejection(call: Call[Any], error: RaftdError) -> RaftdError:
+    """Return the error of a call if it is the cluster's answer, and raise it otherwise."""
+    is_pending = isinstance(call.operation, AwaitedJob) and isinstance(error, TimedOut)
+    if isinstance(error, CONNECTION_ERRORS) and not is_pending:
+        raise error
+    return error
