@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.cli.cluster import status
+from raftd.jobs.policies.memory import estimate_bytes
 from raftd.limits import LIMITS
 from raftd.node.bodies.writer import BodyWriter
 from raftd.schema import users as g
@@ -111,6 +112,20 @@ def test_line_worker_puts_its_next_step_at_the_limit(level, reply, count):
     assert put(producer) == FULL
     assert worker.send(b"delete 1\r\n", 100) == b"DELETED\r\n"
     assert put(worker) == FULL
+
+
+def test_successors_with_headers_do_not_exceed_the_allowances():
+    http = Listener(start(LIMIT)[0].cluster, 1)
+    http.request("POST", PUT, [{"body": "x"}] * 60)
+    step = {"tube": "next", "body": "x", "headers": {"padding": "x" * 4_000}}
+    codes = {
+        http.request(
+            "POST", f"/v1/jobs/{job['id']}/finish", {"token": job["token"], "put": [step]}
+        )[0]
+        for job in http.reserve(count=60)
+    }
+    assert LIMIT < estimate_bytes(http.node.machine) <= 1.5 * LIMIT
+    assert 503 in codes
 
 
 def test_used_up_allowance_is_reported_until_the_queue_shrinks():
