@@ -12,4 +12,5 @@ Read the files in this order:
 3. `backend.py`: stores results in a `ResultStore`, and sends the callbacks of chords.
 4. `chords.py`: records the finished members of a chord.
 5. `endings.py`: finds the results that never arrive if a job is dead, cancelled or expired.
+6. `scheduled.py`: lists the delayed tasks for `inspect scheduled`.
 """

@@ -67,10 +67,13 @@ def _completes_chord(task: Any) -> bool:
 
 
 def _worker_created(**options: Any) -> None:
-    """Enable mingle, with which a new worker learns the revoked tasks from the other workers."""
+    """Extend `inspect scheduled`, and enable mingle, which tells a worker the revoked tasks."""
     from celery.worker.consumer import Mingle  # only workers need this large package
 
+    from raftd.celery.scheduled import extend_command
+
     Mingle.compatible_transports.add("raftd")
+    extend_command()
     celery_worker_created.set()
 
 

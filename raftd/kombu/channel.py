@@ -143,7 +143,7 @@ class Channel(virtual.Channel):
         is_mailbox = is_temporary and queue.endswith(".pidbox")
         return to_private_name(queue, self._transport.owner) if is_mailbox else queue
 
-    def _tube(self, queue: str) -> str:
+    def find_tube(self, queue: str) -> str:
         return to_tube(self._own_name(queue))
 
     # -- publish ------------------------------------------------------------------------------
@@ -239,7 +239,7 @@ class Channel(virtual.Channel):
             self.connection.wake()
 
     def _subscribe(self) -> Jobs:
-        self._subscribed = {self._tube(queue): queue for queue in self._active_queues}
+        self._subscribed = {self.find_tube(queue): queue for queue in self._active_queues}
         jobs = self._client.jobs(
             *self._subscribed,
             prefetch=1 if self._takes_turns else self._prefetch,
@@ -289,7 +289,7 @@ class Channel(virtual.Channel):
         return message
 
     def _get(self, queue: str) -> dict[str, Any]:
-        while (job := self._client.reserve(self._tube(queue), timeout=0)) is not None:
+        while (job := self._client.reserve(self.find_tube(queue), timeout=0)) is not None:
             if (message := self._receive(job)) is not None:
                 return message
         raise Empty
@@ -325,7 +325,7 @@ class Channel(virtual.Channel):
         if not passive:
             return persist(self._client, partial(super().queue_declare, queue, **options))
         # The base class would create the queue.
-        if (stats := self._bounded().stats(self._tube(queue))) is None:
+        if (stats := self._bounded().stats(self.find_tube(queue))) is None:
             text = f"NOT_FOUND - no queue {queue!r}"
             raise ChannelError(text, (50, 10), "Channel.queue_declare", "404")
         return queue_declare_ok_t(queue, stats.ready, stats.watching)
@@ -344,7 +344,7 @@ class Channel(virtual.Channel):
             lifetime, ttl_s = Lifetime(False, expires_s), None
         previous = self.connection.lifetimes.get(queue, Lifetime())
         self.connection.lifetimes[queue] = lifetime  # `_tube` depends on it
-        is_new = self._declare(self._tube(queue), lifetime, ttl_s)
+        is_new = self._declare(self.find_tube(queue), lifetime, ttl_s)
         self.connection.lifetimes[queue] = lifetime._replace(session=self._client.session)
         if is_new or previous.session != self._client.session:
             self.state.queue_bindings_delete(queue)  # otherwise, kombu would not bind it again
@@ -399,23 +399,23 @@ class Channel(virtual.Channel):
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any
     ) -> None:
-        stats = self._client.stats(self._tube(queue))
+        stats = self._client.stats(self.find_tube(queue))
         if stats is not None and ((if_unused and stats.watching) or (if_empty and stats.ready)):
             return
         for exchange, routing_key, _ in list(self.state.queue_bindings(queue)):
             self.queue_unbind(queue, exchange, routing_key)
         self._purge(queue)
-        self._undeclare(self._tube(queue))
+        self._undeclare(self.find_tube(queue))
         self.connection.lifetimes.pop(queue, None)
         self._exclusive.discard(queue)
         self._consumed.discard(queue)
 
     def _size(self, queue: str) -> int:
-        stats = self._bounded().stats(self._tube(queue))
+        stats = self._bounded().stats(self.find_tube(queue))
         return stats.ready if stats is not None else 0
 
     def _purge(self, queue: str) -> int:
-        tube = self._tube(queue)
+        tube = self.find_tube(queue)
         return self._client.clear(tube, "delayed") + self._client.clear(tube, "ready")
 
     def close(self) -> None:

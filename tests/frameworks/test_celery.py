@@ -9,6 +9,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from importlib import import_module
 
 import pytest
@@ -120,6 +121,30 @@ def test_countdown_waits_in_the_queue(celery, queue):
     assert queue.stats("celery").delayed == 1
     times, _ = celery.wait_for(["countdown"])
     assert 1 <= float(times["countdown"]) - sent_s < 3
+
+
+def test_inspect_lists_the_delayed_tasks_of_the_queue(celery, queue):
+    def list_scheduled():
+        inspect = celery.tasks.app.control.inspect(["first@test"], timeout=WAIT_S)
+        return {task["request"]["id"]: task for task in inspect.scheduled()["first@test"]}
+
+    record, now = celery.tasks.record, datetime.now(UTC)
+    etas = {f"in-{hours}": now + timedelta(hours=hours) for hours in (2, 1)}
+    try:
+        for name, eta in etas.items():
+            record.apply_async([name], task_id=name, eta=eta)
+        # The worker must skip these two jobs, and must not unpickle the second.
+        queue.put("celery", "not a message", delay=10_000)
+        record.apply_async(["pickled"], serializer="pickle", countdown=10_000)
+        tasks = wait_for(lambda: len(found := list_scheduled()) > 1 and found, WAIT_S)
+        assert {id: (task["eta"], task["request"]["args"]) for id, task in tasks.items()} == {
+            name: (eta.isoformat(), [name]) for name, eta in etas.items()
+        }
+        for _ in range(3):  # together, they do not fit in a reply
+            record.apply_async(["x" * 300_000], countdown=1_000)
+        assert len(list_scheduled()) <= 3
+    finally:
+        queue.clear("celery", "delayed")
 
 
 def test_task_that_kills_its_process_becomes_a_dead_letter(celery, queue):
