@@ -25,7 +25,7 @@ from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment, Observer, Transport
 from raftd.node.gateway.job_waits import JobWaits
 from raftd.node.leader.forwards import ForwardProposals
-from raftd.node.leader.proposals import LeaderProposals
+from raftd.node.leader.proposals import LeaderProposals, can_propose
 from raftd.node.leader.schedules import ScheduleProposals
 from raftd.node.leader.timers import TimerProposals
 from raftd.node.monitoring.catch_up import CatchUp
@@ -186,6 +186,7 @@ class Node(NodeState):
         self._members = MemberEvents(self.raft, self._admission, observer, self.wake)
         self._settings = SettingsCheck(self, observer.message_logged)
         self.memory = MemoryMonitor(self, observer.message_logged)
+        self._was_disk_full = self.is_disk_full
         #: Number of loop iterations since startup.
         self.iterations = 0
 
@@ -381,6 +382,10 @@ class Node(NodeState):
         self._forwards.propose_all()
         self._proposals.tick()
         self.compaction.tick()
+        if self.is_disk_full != self._was_disk_full:
+            self._was_disk_full = self.is_disk_full
+            if self.is_disk_full:
+                self._replica.restart_gateway()  # this node would not apply the clients' commands
         self._reads.tick(now_ms)
         is_poll = self.raft.tick_count >= self._next_poll_tick
         if is_poll:
@@ -460,6 +465,10 @@ class Node(NodeState):
         now_ms = self.ticks.advance()
         self.budgets.begin()
         raft, gateway, forwards = self.raft, self.gateway, self._forwards
+        if raft.room.is_limited and can_propose(raft, self.machine):
+            self._proposals.check_disk_space(self.machine)  # before a follower refuses entries
+        if raft.room.is_full:
+            gateway.abandon_waiting()
         if gateway.deferred or gateway.abandoned:
             gateway.resume_sessions()
         applied_bytes, has_new_role = 0, False

@@ -123,12 +123,22 @@ class Replica:
 
     def _reopen_gateway(self) -> None:
         """Reopen this node's gateway as a new incarnation if the cluster has closed it."""
+        gateway = self._node.gateway
+        incarnation = gateway.incarnation + 1
+        # A matching incarnation means that the write has already started.
+        if gateway.is_closed and self._node.store.identity.incarnation != incarnation:
+            self._observer.gateway_closed(incarnation)
+            self._open_next_incarnation()
+
+    def restart_gateway(self) -> None:
+        """Disconnect all clients. The cluster releases their jobs when the gateway reopens."""
+        if not self._node.gateway.is_closed:
+            self._node.gateway.close()
+            self._open_next_incarnation()
+
+    def _open_next_incarnation(self) -> None:
         raft, gateway, store = self._node.raft, self._node.gateway, self._node.store
         incarnation = gateway.incarnation + 1
-        if not gateway.is_closed or store.identity.incarnation == incarnation:
-            # A matching incarnation means that the write has already started.
-            return
-        self._observer.gateway_closed(incarnation)
 
         def durable() -> None:
             # Persist the incarnation before using it. Otherwise the next process could use the same

@@ -189,6 +189,11 @@ class NodeState:
         return estimate_bytes(self.machine)
 
     @property
+    def is_disk_full(self) -> bool:
+        """Whether this node stores no entries for lack of disk space, and so serves no clients."""
+        return self.raft.room.is_full
+
+    @property
     def free_bytes(self) -> int:
         """The free disk space in bytes."""
         return self.store.free_bytes

@@ -20,7 +20,7 @@ Invariants (`docs/rules.md` has the full list):
 Read the files in this order:
 
 1. `messages.py` and `ready.py`: the input, the output and the caller's obligations.
-2. `state.py`, `log.py` and `writes.py`: the state that all roles share.
+2. `state.py`, `log.py` and `disk.py`: the state that all roles share.
 3. `core.py`, which dispatches each input to `election.py`, `follower.py` or `leader.py`.
 4. `replication.py`, `progress.py` and `quorum.py`: how an entry is committed.
 5. `membership.py`, `reconfigure.py` and `admin_results.py`: changes of members and leaders.

@@ -214,8 +214,8 @@ class Raft(RaftState):
     def propose(self, proposals: Sequence[tuple[EntryKind, bytes]]) -> int:
         """Append entries as the leader and return the index of the last one.
 
-        Raises NotLeader, or Overloaded if too many bytes are uncommitted (R19) or leadership is
-        being transferred. In either case, nothing is appended.
+        Raises NotLeader, or Overloaded if too many bytes are uncommitted (R19), the disk is full
+        or leadership is being transferred. In these cases, nothing is appended.
         """
         if self._leader is None:
             raise NotLeader(self.leader)
@@ -308,6 +308,7 @@ class Raft(RaftState):
         self.snapshot = snapshot
         self.log = Log((), base, memory_bytes=self.config.limits.log_memory_bytes)
         self.membership = Membership(configuration, base.index, ())
+        self.room.refused_bytes = 0
         if self.leader not in (0, self.node):
             self._follower.acknowledge(self.leader)
         self.clear_uncertain_tail()

@@ -81,6 +81,7 @@ class Election:
         return (
             raft.writes.is_hard_state_durable
             and not raft.is_disk_stalled
+            and not raft.room.is_exhausted
             and not raft.is_installing
             and self._is_promotable
         )

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from raftd.raft.membership import is_valid_sequence
 from raftd.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     InstallSnapshot,
     InstallSnapshotReply,
+    total_bytes,
 )
 from raftd.raft.ready import Role
 from raftd.raft.state import RaftState
@@ -57,6 +60,11 @@ class Follower:
         if prev > log.commit_index and log.term_at(prev) != message.prev_log_term:
             self._refuse(sender, message)
             return
+        if raft.room.is_limited and not self._has_room(message):
+            log.commit_to(min(message.leader_commit, prev))
+            reply = self._reply(False, prev, message.read_round, prev, message.prev_log_term)
+            raft.send(sender, replace(reply, is_low_on_disk=True))  # R37
+            return
         appended = log.merge(message.entries)
         if appended:
             raft.membership.truncated(appended[0].index)
@@ -73,6 +81,16 @@ class Follower:
         output = raft.output
         (output.send_now if is_durable else output.send_after_persist).append((sender, reply))
         raft.clear_uncertain_tail()
+
+    def _has_room(self, message: AppendEntries) -> bool:
+        raft, log = self._raft, self._raft.log
+        size_bytes = total_bytes(
+            entry
+            for entry in message.entries
+            if entry.index > log.commit_index and log.term_at(entry.index) != entry.term
+        )
+        is_behind = message.leader_commit > log.last_index
+        return raft.room.admit(size_bytes, is_behind, raft.tick_count, raft.election_ticks)
 
     def acknowledge(self, leader: int, read_round: int = 0) -> None:
         """Acknowledge the highest index that is both committed and durable on this node.

@@ -48,8 +48,16 @@ class Leader:
             size = sum(len(data) + ENTRY_OVERHEAD_BYTES for _, data in proposals)
             if uncommitted + size > self._raft.config.limits.uncommitted_bytes:
                 raise Overloaded(f"too many uncommitted proposals: {uncommitted} bytes")
+        if self._raft.room.is_limited:
+            self._check_room(proposals)
         self.append(proposals)
         return self._raft.log.last_index
+
+    def _check_room(self, proposals: Sequence[tuple[EntryKind, bytes]]) -> None:
+        raft = self._raft
+        size = sum(len(data) + ENTRY_OVERHEAD_BYTES for _, data in proposals)
+        if not raft.room.admit_proposal(size, raft.tick_count):
+            raise Overloaded("the disk of the leader is full")
 
     def append(self, proposals: Sequence[tuple[EntryKind, bytes]]) -> None:
         """Append entries to the log, stamped with log time."""

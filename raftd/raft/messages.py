@@ -159,6 +159,7 @@ class AppendEntriesReply(_Message, frozen=True, tag=6):
     `index` is the refused `prev_log_index`, and (`hint_index`, `hint_term`) is the last position at
     which the logs may match (R13). `uncertain` indicates whether the follower has an uncertain log
     tail, and `is_low_on_disk` whether its disk space is low or, below feature level 8, its memory.
+    A refusal whose hint is the refused entry itself means that the follower's disk is full (R37).
     """
 
     success: bool

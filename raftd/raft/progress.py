@@ -12,6 +12,8 @@ In PROBE, the leader sends one message at a time to find the last common entry, 
 probe with each heartbeat. In REPLICATE, it pipelines messages, limited by count and total size. In
 SNAPSHOT, it sends chunks of the newest snapshot, a few at a time. If the transfer makes no progress
 for an election timeout, the leader asks the follower where to resume.
+
+A follower whose disk is full stays in PROBE, and is offered each snapshot that is ahead of its log.
 """
 
 from __future__ import annotations
@@ -42,6 +44,8 @@ class SnapshotTransfer:
         #: Number of bytes that the follower has; None before its first reply.
         self.stored_bytes: int | None = None
         self.is_offset_requested = False
+        #: Whether the follower has not reported its position for an election timeout.
+        self.is_stalled = False
         self._has_progressed = True
         self._next_offset = 0
         self._reading: ChunkFetch | None = None
@@ -55,6 +59,7 @@ class SnapshotTransfer:
     def detect_loss(self) -> None:
         """Reset the transfer if it has made no progress since the last call."""
         if not self._has_progressed:
+            self.is_stalled = self.stored_bytes is None
             self.reset()
         self._has_progressed = False
 
@@ -63,7 +68,7 @@ class SnapshotTransfer:
         self._has_progressed = self._has_progressed or stored_bytes != self.stored_bytes
         if self.stored_bytes is None or stored_bytes < self.stored_bytes:
             self._next_offset = stored_bytes
-        self.stored_bytes = stored_bytes
+        self.stored_bytes, self.is_stalled = stored_bytes, False
         self._next_offset = max(self._next_offset, stored_bytes)
 
     def next_fetch(self, peer: int) -> ChunkFetch | None:
@@ -111,6 +116,8 @@ class Progress:
         self.recently_active = True
         self.last_active_tick: int | None = None
         self.is_low_on_disk = False
+        #: Whether the follower refuses entries for lack of disk space (R37).
+        self.is_full = False
         #: The latest read round that the follower has confirmed.
         self.read_round = 0
         #: Whether to send an AppendEntries even without entries: a heartbeat, a new commit index or
@@ -130,6 +137,11 @@ class Progress:
     def messages_in_flight(self) -> int:
         """The number of unacknowledged AppendEntries."""
         return len(self._in_flight)
+
+    @property
+    def is_snapshot_refused(self) -> bool:
+        """Whether the follower has no room for the snapshot that it is offered."""
+        return self.is_full and self.transfer is not None and self.transfer.is_stalled
 
     @property
     def can_send(self) -> bool:

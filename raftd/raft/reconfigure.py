@@ -38,7 +38,7 @@ class Leadership:
         #: The tick at which the current transfer is canceled.
         self.timeout_tick = 0
         self._is_timeout_now_sent = False
-        self._start_tick = raft.tick_count
+        self._start_tick = self._hand_over_tick = raft.tick_count
         # Commit index at the previous heartbeat.
         self._previous_commit_index = 0
         #: Whether the removal of this node as a voter has been committed. The node steps down after
@@ -101,11 +101,34 @@ class Leadership:
             self._raft.send(self.successor, TimeoutNow(self._raft.term))
 
     def tick(self) -> None:
-        """Cancel a transfer that has timed out."""
+        """Cancel a transfer that has timed out, and start one if the disk is filling up."""
         if self.successor and self._raft.tick_count >= self.timeout_tick:
             self.successor = 0
+        if self._raft.room.is_limited:
+            self._hand_over()
 
     # -- disk space ---------------------------------------------------------------------------
+
+    def _hand_over(self) -> None:
+        """Transfer leadership to a voter with more room, if only the reserve is left (R37)."""
+        raft, room, followers = self._raft, self._raft.room, self._replication.progress
+        if self.successor or raft.tick_count < self._hand_over_tick:
+            return
+        is_in_reserve = raft.is_low_on_disk and room.free_bytes < room.reserve_bytes
+        if not (is_in_reserve or room.refused_bytes):
+            return
+        # Nodes that are all low on disk space would otherwise keep handing over to each other.
+        candidates = [
+            peer
+            for peer in sorted(raft.membership.latest.voters)
+            if self._is_active(peer)
+            and self.is_caught_up(peer)
+            and not followers[peer].is_full
+            and (room.refused_bytes or not followers[peer].is_low_on_disk)
+        ]
+        if candidates:
+            self._hand_over_tick = raft.tick_count + 4 * raft.election_ticks
+            self.transfer(min(candidates, key=lambda peer: followers[peer].is_low_on_disk))
 
     @property
     def has_space(self) -> bool | None:
@@ -141,7 +164,9 @@ class Leadership:
         transfers = [
             progress.transfer.snapshot.index
             for peer, progress in self._replication.progress.items()
-            if progress.transfer is not None and self._is_active(peer)
+            if progress.transfer is not None
+            and self._is_active(peer)
+            and not progress.is_snapshot_refused
         ]
         return min(transfers, default=self._raft.log.last_index)
 

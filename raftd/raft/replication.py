@@ -139,7 +139,11 @@ class Replication:
             )
         transfer = progress.transfer
         # Restart the transfer if the entries that follow its snapshot have been purged.
-        if transfer is None or transfer.snapshot.index < self._log.offset:
+        if (
+            transfer is None
+            or transfer.snapshot.index < self._log.offset
+            or (progress.is_snapshot_refused and transfer.snapshot != snapshot)
+        ):
             transfer = progress.send_snapshot(snapshot)
         if not transfer.is_offset_requested:
             transfer.is_offset_requested = True
@@ -174,10 +178,20 @@ class Replication:
             progress.read_round = message.read_round
         progress.is_low_on_disk = message.is_low_on_disk
         if message.success:
+            progress.is_full = False
             return message.index <= log.last_index and progress.acknowledged(
                 message.index, log.offset + 1
             )
+        progress.is_full = (
+            message.is_low_on_disk
+            and message.hint_index == message.index
+            and message.hint_term == (log.term_at(message.index) or 0)
+        )
         if progress.is_new_refusal(message.index):
+            snapshot = self._raft.snapshot
+            if progress.is_full and snapshot is not None and snapshot.index > message.index:
+                progress.send_snapshot(snapshot)  # it can be much smaller than the entries
+                return False
             is_purged = message.hint_index < log.offset or message.hint_term < log.offset_term
             if is_purged and progress.match_index < log.offset:  # otherwise the refusal is stale
                 progress.next_index = log.offset  # the missing entries are only in the snapshot

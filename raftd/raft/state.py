@@ -7,12 +7,12 @@ from collections.abc import Sequence
 import msgspec
 
 from raftd.limits import LIMITS, Limits
+from raftd.raft.disk import Room, Writes
 from raftd.raft.log import Log
 from raftd.raft.logtime import LogClock
 from raftd.raft.membership import Membership
 from raftd.raft.messages import AppendEntriesReply, Configuration, Entry, Message, Snapshot
 from raftd.raft.ready import HardState, Ready, Role, RoleChange
-from raftd.raft.writes import Writes
 
 
 class RaftConfig(msgspec.Struct, frozen=True):
@@ -83,6 +83,7 @@ class RaftState:
         self.is_low_on_disk = False
         #: Whether to report low disk space because memory is low. Set by the caller.
         self.is_low_on_memory = False
+        self.room = Room()
         #: Effects that `Raft.ready` has not returned yet.
         self.output = Ready()
         self.writes = Writes()

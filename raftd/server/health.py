@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 from raftd.common.clock import Clock
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES
 from raftd.node.node import Node
+from raftd.node.snapshots.disk_space import DISK_FULL
 
 #: Maximum number of open connections. Above this limit, the oldest is closed, so that idle clients
 #: cannot block probes.
@@ -32,6 +33,8 @@ def find_unready_reason(node: Node, is_draining: bool, needs_leader: bool = True
     raft = node.raft
     if is_draining:
         return "the node is draining"
+    if node.is_disk_full:
+        return DISK_FULL
     if needs_leader and not raft.leader:
         return "no leader is known"
     is_joining = node.config.has_slots and raft.node not in raft.voters

@@ -262,6 +262,16 @@ class BodyFiles:
         # Without the mark, the next process finds the damage when it reads or scrubs the file.
         self._worker.run(lambda: self._fs.open(self._mark_path(number)).close(), lambda error: None)
 
+    def give_up(self, numbers: list[int]) -> None:
+        """Remove closed files although jobs may need them. They then count as damaged."""
+        self.damaged.update(numbers)
+
+        def remove() -> None:
+            for number in numbers:
+                remove_if_exists(self._fs, body_path(self.directory, number))
+
+        run_operation(self._worker, remove, lambda _: None, self._fail)
+
     @property
     def is_busy(self) -> bool:
         """Whether a file is being written, or a backlog causes large reads and removals."""

@@ -6,15 +6,19 @@ skipped, so a transfer resumes after a restart, and after the leader has taken a
 
 A body file with a wrong checksum is requested once more. If it is wrong again, the leader's copy is
 damaged. The file is then kept and marked, because the cluster may need this node to commit.
+
+While the rest of the snapshot does not fit on the disk, chunks get no reply. The leader then sends
+no more data, and asks again after an election timeout.
 """
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 
 from raftd.errors import CorruptionError
-from raftd.limits import SNAPSHOT_CHUNKS_IN_FLIGHT
+from raftd.limits import LIMITS, SNAPSHOT_CHUNKS_IN_FLIGHT
 from raftd.raft.messages import Snapshot
 from raftd.storage.bodies import BodyFile, BodyFiles, body_path, is_intact
 from raftd.storage.filesystem import FileSystem, remove_if_exists, write_and_sync
@@ -27,7 +31,8 @@ _RECEIVED = "received.part"
 class IncomingSnapshot:
     """The snapshot that is being received into `directory` and `bodies`, if any.
 
-    `fail` is called on the first disk error and must terminate the process (R17).
+    `fail` is called on the first disk error other than a lack of space, and must terminate the
+    process (R17).
     """
 
     def __init__(
@@ -37,14 +42,18 @@ class IncomingSnapshot:
         bodies: BodyFiles,
         worker: Worker,
         fail: Callable[[BaseException], None],
+        chunk_bytes: int = LIMITS.snapshot_chunk_bytes,
     ) -> None:
         #: The body files of the latest snapshot whose header has arrived.
         self.body_files: tuple[BodyFile, ...] = ()
+        #: Returns whether the disk has room for this many more bytes of a snapshot.
+        self.has_room: Callable[[Snapshot, int], bool] = lambda snapshot, size_bytes: True
         self._fs = fs
         self._directory = directory
         self._bodies = bodies
         self._worker = worker
-        self._fail = fail
+        self._terminate = fail
+        self._chunk_bytes = chunk_bytes
         self._path = f"{directory}/{_RECEIVED}"
         self._body_path = f"{bodies.directory}/{_RECEIVED}"
         self._snapshot: Snapshot | None = None
@@ -96,6 +105,11 @@ class IncomingSnapshot:
             return
         if snapshot != self._snapshot:
             self._snapshot, self._parts, self._stored_bytes = snapshot, None, 0
+        if not self.has_room(snapshot, self._count_missing_bytes(snapshot)):
+            if self._parts is None:  # the files of an earlier transfer may be in the way
+                self._abandon()
+                self._snapshot, self._stored_bytes = snapshot, 0
+            return
         if offset != self._stored_bytes or not data or offset + len(data) > snapshot.size_bytes:
             done(self._stored_bytes)
             return
@@ -114,6 +128,28 @@ class IncomingSnapshot:
             self._store_in_snapshot_file(snapshot, offset, data, stored)
         else:
             self._store_in_body_file(file, start, offset - start, data, stored)
+
+    def _count_missing_bytes(self, snapshot: Snapshot) -> int:
+        """Return the size of the data that is known to be missing."""
+        parts, stored_bytes = self._parts, self._stored_bytes
+        if parts is None:
+            return min(self._chunk_bytes, snapshot.size_bytes - stored_bytes)
+        closed = self._bodies.closed
+        file, start = parts.find(stored_bytes)
+        missing_bytes = sum(f.size_bytes for f in parts.body_files if closed.get(f.number) != f)
+        if file is not None:
+            return max(0, missing_bytes - (stored_bytes - start))
+        return missing_bytes + max(0, parts.state_bytes - stored_bytes)
+
+    def _fail(self, error: BaseException) -> None:
+        if not isinstance(error, OSError) or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            self._terminate(error)
+            return
+        # Nothing depends on the partial files. The complete body files are kept.
+        body_files, self._is_writing = self.body_files, False
+        self._queued_chunks.clear()
+        self._abandon()
+        self.body_files = body_files
 
     def _skip_closed(self, offset: int) -> int:
         while self._parts is not None:
@@ -183,8 +219,11 @@ class IncomingSnapshot:
     def discard(self, index: int) -> None:
         """Remove the received snapshot if it contains no entries after `index`."""
         if self._snapshot is not None and self._snapshot.index <= index and not self._is_writing:
-            self.forget()
-            run_operation(self._worker, self._remove, lambda _: None, self._fail)
+            self._abandon()
+
+    def _abandon(self) -> None:
+        self.forget()
+        run_operation(self._worker, self._remove, lambda _: None, self._terminate)
 
     def _remove(self) -> None:
         remove_if_exists(self._fs, self._path)

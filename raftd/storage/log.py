@@ -23,7 +23,7 @@ from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import LIMITS, SECTOR_BYTES, Limits
 from raftd.raft.messages import Entry, EntryKind, total_bytes
 from raftd.raft.ready import NO_BASE, Base
-from raftd.storage.filesystem import File, FileSystem, FileView, write_and_sync
+from raftd.storage.filesystem import File, FileSystem, FileView, remove_if_exists, write_and_sync
 from raftd.storage.records import (
     ID_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -44,6 +44,8 @@ _MIN_PREALLOCATED_BYTES = 4 << 10
 _MAX_PREALLOCATED_BYTES = 256 << 10
 #: Number of bytes of an unreadable tail that are copied at a time.
 _COPY_BYTES = 1 << 20
+#: With less free disk space, the log writes neither zeros nor optional copies.
+SCARCE_BYTES = 4 << 20
 
 
 class Tail(NamedTuple):
@@ -183,6 +185,9 @@ class SegmentedLog:
         # Offset of the last valid batch in the last recovered segment.
         self._last_batch = 0
         self._file: File | None = None
+        self._file_number = 0
+        #: Whether the disk has room for preallocated zeros.
+        self.can_preallocate = True
         # End of the last batch in the open file.
         self._written = 0
         # Size of the open file, including the preallocated zeros after `_written`.
@@ -264,17 +269,22 @@ class SegmentedLog:
             )
         return Tail(name, scan.end, size_bytes - scan.end, scan.damage, scan.reason)
 
-    def truncate_tail(self, tail: Tail) -> str:
+    def truncate_tail(self, tail: Tail, needs_copy: bool = True) -> str:
         """Truncate the unreadable tail after saving a copy. Return the copy's file name.
 
-        The operation is durable and idempotent.
+        Unless `needs_copy` is set, a nearly full disk keeps no copy, and the name is empty. The
+        operation is durable and idempotent.
         """
         path = f"{self._directory}/{tail.name}"
         copy = f"{tail.name}.{tail.damage.value}-at-{tail.offset}"
-        with closing(self._fs.open(f"{self._directory}/{copy}")) as file:
-            for start in range(0, tail.size, _COPY_BYTES):
-                file.write(start, self._fs.read_at(path, tail.offset + start, _COPY_BYTES))
-            file.sync()
+        if needs_copy or self._fs.free(self._directory) >= tail.size + SCARCE_BYTES:
+            with closing(self._fs.open(f"{self._directory}/{copy}")) as file:
+                for start in range(0, tail.size, _COPY_BYTES):
+                    file.write(start, self._fs.read_at(path, tail.offset + start, _COPY_BYTES))
+                file.sync()
+        else:
+            remove_if_exists(self._fs, f"{self._directory}/{copy}")  # of an earlier attempt
+            copy = ""
         self._fs.sync_directory(self._directory)
         if tail.offset:
             self._fs.truncate(path, tail.offset)
@@ -411,6 +421,8 @@ class SegmentedLog:
         self._sparse_index = [mark for mark in self._sparse_index if mark.segment >= first_number]
 
         def remove() -> None:
+            if self._file_number < first_number:
+                self.close()  # a deleted file keeps its space while it is open
             for name in self._fs.names(self._directory):
                 number = name.partition("-")[0]
                 if number.isdigit() and int(number) < first_number:  # includes saved tails
@@ -456,6 +468,7 @@ class SegmentedLog:
             data, self._previous_crc = encode_batch(segment.id, offset, self._previous_crc, entries)
             if header:
                 self._create_segment(segment.path, header)
+                self._file_number = segment.number
             assert self._file is not None
             self._written = offset + len(data)
             if entries and self._written > self._file_bytes:
@@ -469,7 +482,7 @@ class SegmentedLog:
 
     def _preallocate(self, file: File, batch_bytes: int) -> None:
         extra_bytes = min(max(self._written // 4, _MIN_PREALLOCATED_BYTES), _MAX_PREALLOCATED_BYTES)
-        if batch_bytes < extra_bytes:
+        if batch_bytes < extra_bytes and self.can_preallocate:
             self._file_bytes = self._written + extra_bytes
             # A sector-aligned file size identifies a preallocated file (`records.py`).
             self._file_bytes += -self._file_bytes % SECTOR_BYTES

@@ -107,8 +107,9 @@ def describe_removed_tail(tail: Tail, copy_name: str, is_only_voter: bool) -> No
             "The removed entries may have been acknowledged. Until this node has caught up, "
             "candidates that depend on its vote need additional votes"
         )
+    copy = f"and saved a copy as log/{copy_name}" if copy_name else "without room for a copy"
     return Note(
         f"removed the last {tail.size} bytes of log/{tail.name} ({tail.reason}) "
-        f"and saved a copy as log/{copy_name}. {consequence}",
+        f"{copy}. {consequence}",
         is_warning=tail.damage is not Damage.TORN,
     )

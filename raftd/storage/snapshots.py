@@ -335,11 +335,11 @@ class Snapshots:
 
         Also remove the body files that no remaining snapshot needs, except `files_in_use`.
         """
-        assert self.newest is not None
+        newest_index = self.newest.index if self.newest is not None else 0
         older = [
             snapshot
             for snapshot in self._parts
-            if snapshot.index < self.newest.index and snapshot not in in_use
+            if snapshot.index < newest_index and snapshot not in in_use
         ]
         for snapshot in older:
             del self._parts[snapshot]

@@ -24,7 +24,7 @@ from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.storage.bodies import BodyFiles
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.incoming import IncomingSnapshot
-from raftd.storage.log import RecoveredLog, SegmentedLog
+from raftd.storage.log import SCARCE_BYTES, RecoveredLog, SegmentedLog
 from raftd.storage.records import Damage, new_id
 from raftd.storage.recovery import (
     check_owner,
@@ -43,6 +43,8 @@ from raftd.storage.worker import Worker, run_operation
 SMALL_WRITE_BYTES = 64 << 10
 #: Number of free space measurements per log segment written.
 _MEASUREMENTS_PER_SEGMENT = 16
+#: With less free space, it is measured after each write.
+_MEASURED_FREE_BYTES = 128 << 20
 #: Time in milliseconds after which an idle log is sealed. A seal distinguishes damage in the last
 #: batch from a torn write.
 SEAL_IDLE_MS = 50
@@ -99,7 +101,7 @@ class Store:
         bodies = BodyFiles(fs, f"{directory}/bodies", random, reader, body_reader or reader, fail)
         self.bodies = bodies
         self.snapshots = Snapshots(fs, snap, bodies, snapshot_writer, reader, fail, chunk_bytes)
-        self.incoming = IncomingSnapshot(fs, snap, bodies, reader, fail)
+        self.incoming = IncomingSnapshot(fs, snap, bodies, reader, fail, chunk_bytes)
         #: The latest identity, possibly not yet written. Holds the expected owner until `open`.
         self.identity = owner
         #: Number of batches since startup. Each is one write and one fdatasync.
@@ -200,7 +202,8 @@ class Store:
             if tail.damage is Damage.UNCERTAIN and not is_only_voter:
                 identity = replace(identity, uncertain=True)
                 self._vote.write(identity)  # before the tail is removed
-            copy_name = self._log.truncate_tail(tail)
+            is_only_copy = tail.damage is Damage.UNCERTAIN and is_only_voter
+            copy_name = self._log.truncate_tail(tail, needs_copy=is_only_copy)
             notes.append(describe_removed_tail(tail, copy_name, is_only_voter))
         self._log.sync_recovered()
         first = identity.first_segment
@@ -231,6 +234,7 @@ class Store:
         # An error here is not fatal: writes will fail if the disk is full.
         with suppress(OSError):
             self.free_bytes = self._fs.free(self.directory)
+            self._log.can_preallocate = self.free_bytes >= SCARCE_BYTES
 
     @property
     def log_bytes(self) -> int:
@@ -261,13 +265,18 @@ class Store:
         if not last:
             return 0
         remove = self._log.drop(first)
+
+        def remove_and_measure() -> None:
+            remove()
+            self._update_free_bytes()
+
         # Update the vote file first. Otherwise a crash between two deletions would look like data
         # loss.
         newest = self.snapshots.newest
         assert newest is not None
         assert last <= newest.index, "a snapshot contains all purged entries (I7)"
         self.update_identity(
-            lambda: self._run_exclusively(lambda: remove, lambda: None),
+            lambda: self._run_exclusively(lambda: remove_and_measure, lambda: None),
             first_segment=first,
             snapshot_index=newest.index,
         )
@@ -356,6 +365,7 @@ class Store:
         self._unmeasured_bytes += size_bytes
         should_measure = (
             self._unmeasured_bytes >= self._log.segment_bytes // _MEASUREMENTS_PER_SEGMENT
+            or self.free_bytes < _MEASURED_FREE_BYTES
         )
         if should_measure:
             self._unmeasured_bytes = 0

@@ -128,6 +128,8 @@ class NodeCollector(Collector):
         yield _gauge("raftd_disk_free_bytes", text, node.free_bytes)
         text = "1 if the free disk space is below the limit."
         yield _gauge("raftd_disk_low", text, raft.is_low_on_disk)
+        text = "1 while the node stores no entries for lack of disk space."
+        yield _gauge("raftd_disk_full", text, node.is_disk_full)
         text = "Estimated memory that the queue uses on this node."
         yield _gauge("raftd_memory_bytes", text, node.memory_bytes)
         text = "Part of raftd_memory_bytes for results and idempotency keys that can be evicted."

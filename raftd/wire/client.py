@@ -474,7 +474,7 @@ class SnapshotFailures(_Message, frozen=True, tag=59):
 
     `kept_bytes` is the part of `memory_bytes` that can be evicted. This node applies the memory
     limit of `limit_node`, `limit_bytes`. `is_allowance_used_up` means that even the requests of
-    running tasks are rejected.
+    running tasks are rejected. `is_disk_full` means that the node stores no entries.
     """
 
     count: int
@@ -489,6 +489,7 @@ class SnapshotFailures(_Message, frozen=True, tag=59):
     limit_node: Annotated[int, Since(9)] = 0
     limit_bytes: Annotated[int, Since(9)] = 0
     is_allowance_used_up: Annotated[bool, Since(9)] = False
+    is_disk_full: Annotated[bool, Since(9)] = False
 
 
 class Members(_Message, frozen=True, tag=43):

@@ -82,6 +82,7 @@ class DetailedStatus(Status, frozen=True, array_like=True, tag=40):
     limit_node: int = 0
     limit_bytes: int = 0
     is_allowance_used_up: bool = False
+    is_disk_full: bool = False
 
 
 #: The status of each node, or the reason why it is not available.
@@ -210,6 +211,7 @@ def _with_failures(status: Status, failures: object) -> DetailedStatus:
         limit_node=failures.limit_node,
         limit_bytes=failures.limit_bytes,
         is_allowance_used_up=failures.is_allowance_used_up,
+        is_disk_full=failures.is_disk_full,
     )
 
 
@@ -306,7 +308,12 @@ def _node_warnings(status: DetailedStatus) -> Iterator[str]:
         yield f"{node} is draining: it rejects new jobs until it receives SIGUSR1 again"
     if status.is_insecure:
         yield f"{node} is reachable from other machines without TLS: all clients have full access"
-    if status.is_low_on_disk:
+    if status.is_disk_full:
+        yield (
+            f"{node} is not ready: its disk is full ({format_size(status.free_bytes)} free). "
+            "It catches up when the queue fits again. Delete jobs or free up space"
+        )
+    elif status.is_low_on_disk:
         yield f"{node} is low on disk space: {format_size(status.free_bytes)} free"
     if status.snapshot_failing_s:
         yield (

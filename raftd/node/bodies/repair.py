@@ -87,10 +87,17 @@ class BodyRepair:
     @property
     def is_busy(self) -> bool:
         """Whether a round is in progress, or is due at once."""
+        if self._is_paused:
+            return False
         if self._round is not None:
             return True
         damaged = self._files.damaged
         return bool(damaged) and (not self._due_tick or not damaged <= self._known_files)
+
+    @property
+    def _is_paused(self) -> bool:
+        """Whether the state is outdated, so that other nodes may no longer have its jobs."""
+        return self._node.is_disk_full or self._node.store.incoming.is_receiving
 
     @property
     def is_snapshot_due(self) -> bool:
@@ -135,6 +142,8 @@ class BodyRepair:
     def tick(self) -> None:
         """Start a round if one is due, or resume a round that has waited for the writer."""
         files = self._files
+        if self._is_paused:
+            return
         if self._round is not None:
             if not self._round.pending:
                 self._step(self._round)

@@ -361,8 +361,7 @@ class Gateway:
             return
         if replicated.incarnation > self.incarnation or not replicated.is_open:
             if not self.is_closed:
-                self.is_closed = True
-                self._abandon_sessions()
+                self.close()
             return
         while self._unapplied and self._unapplied[0].seq <= replicated.seq:
             created_ms = self._unapplied.popleft().created_ms
@@ -416,8 +415,14 @@ class Gateway:
             (read.session, read) for read in reads if read.session.number in self.sessions
         )
 
-    def _abandon_sessions(self) -> None:
-        """Abandon all sessions after the cluster closes this gateway."""
+    def abandon_waiting(self) -> None:
+        """Abandon the sessions that have new commands or reads."""
+        for session in [*self._sessions_with_commands, *self.reads]:
+            self.abandon(session)
+
+    def close(self) -> None:
+        """Abandon all sessions and their batches. The caller must then call `reopen`."""
+        self.is_closed = True
         self.abandoned.extend(self.sessions.values())
         self.sessions = {}
         self.reads = {}

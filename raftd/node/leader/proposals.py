@@ -109,7 +109,7 @@ class LeaderProposals:
             self._propose_once(settings)
         self._propose_gateway_closes(machine)
         self._check_memory(machine)
-        self._check_disk_space(machine)
+        self.check_disk_space(machine)
         self._propose_level(machine)
         if (
             machine.level >= 2
@@ -160,7 +160,7 @@ class LeaderProposals:
         if change is not None and try_propose(self._raft, encode_payload(change)):
             self._memory_index = self._raft.log.last_index
 
-    def _check_disk_space(self, machine: StateMachine) -> None:
+    def check_disk_space(self, machine: StateMachine) -> None:
         """Propose rejecting puts when disk space is low, or accepting them again.
 
         The change must go through the log, because it affects the replies to commands.

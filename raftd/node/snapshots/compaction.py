@@ -43,6 +43,8 @@ MAX_DEFERRED_PURGES = 4
 SNAPSHOT_RETRY_TICKS = 1_000
 #: Minimum ticks between snapshots that free the space of deleted jobs, not of the log (10 s).
 RECLAIM_TICKS = 1_000
+#: Snapshots for a full follower are `RECLAIM_TICKS` further apart for each such size of their file.
+_OFFERED_STATE_BYTES = 64 << 20
 
 #: Ticks between measurements of free disk space on an idle node (0.5 s). Writes also trigger a
 #: measurement.
@@ -79,9 +81,8 @@ class Compaction:
         #: Called to replace this node's state with the state from a leader's snapshot.
         self.replace_state = replace_state
         self._on_note = on_note
-        self._space = DiskSpaceMonitor(
-            config.min_free_disk_bytes, store.segment_bytes, node.machine.is_disk_space_low, on_note
-        )
+        self._space = DiskSpaceMonitor(node, on_note)
+        store.incoming.has_room = self._has_room_to_receive
         self._bodies = BodyWriter(node, copies.reader, self._space.reserved_bytes // 2, run_guarded)
         run_later = partial(clock.callLater, 0, run_guarded)
         self.repair = BodyRepair(node, copies, self._bodies, run_later, on_note)
@@ -107,6 +108,8 @@ class Compaction:
         self._purges_delayed = 0
         #: Size of the entries applied since the last snapshot.
         self._log_bytes = 0
+        #: Size of the entries that the snapshot in progress replaces.
+        self._taken_log_bytes = 0
         #: Size of the entries applied since the last snapshot, ignoring backup-only snapshots.
         self._bytes_since_regular_snapshot = 0
         raft.snapshot = self._snapshots.newest
@@ -136,23 +139,37 @@ class Compaction:
     def check_disk_space(self) -> None:
         """Check whether disk space is low, and reclaim space if so."""
         newest = self._snapshots.newest
-        next_bytes = self._snapshots.state_bytes + self._log_bytes
         is_idle = not (
             self.is_taking
             or self._is_removing
             or self._raft.is_installing
             or self._incoming.is_receiving
         )
-        was_low = self._space.is_low
-        self._space.update(self._store.free_bytes, next_bytes, is_idle)
-        self._raft.is_low_on_disk = self._space.is_low
+        was_low, was_full = self._space.is_low, self._node.is_disk_full
+        self._space.update(self._next_snapshot_bytes, is_idle)
         if newest is None or self._raft.is_installing:
             return
-        if self._space.is_low and not was_low:
+        if self._node.is_disk_full and not was_full:
+            self._store.end_segment()
+            self._purge(newest)
+        elif self._space.is_low and not was_low:
             self._purge(newest)
         # The log takes priority over backups for disk space.
         if self._backups.expire(inf if self._space.is_low else self._raft.tick_count):
             self._remove_older()
+
+    @property
+    def _next_snapshot_bytes(self) -> int:
+        return self._snapshots.state_bytes + self._log_bytes
+
+    def _has_room_to_receive(self, snapshot: Snapshot, size_bytes: int) -> bool:
+        if size_bytes <= self._space.count_spare_bytes():
+            return True
+        self._raft.room.refuse(size_bytes, self._raft.tick_count)
+        if not self._is_removing:
+            self._space.make_room(snapshot)
+            self._remove_older()  # also the body files of earlier transfers
+        return False
 
     # -- taking snapshots ---------------------------------------------------------------------
 
@@ -175,6 +192,8 @@ class Compaction:
         raft = self._raft
         if raft.is_installing:
             return
+        if raft.room.is_limited:
+            self.check_disk_space()
         if is_due := raft.tick_count >= self._next_poll_tick:
             self._incoming.discard(raft.log.commit_index)
             self._poll_snapshot(machine)
@@ -220,6 +239,8 @@ class Compaction:
     @property
     def _is_due(self) -> bool:
         if self._retry_tick is not None:
+            if self._node.is_disk_full and self._log_bytes == self._taken_log_bytes:
+                return False  # the state has not changed since it did not fit
             return self._raft.tick_count >= self._retry_tick
         if self.repair.is_snapshot_due:
             return True
@@ -227,9 +248,18 @@ class Compaction:
         if self._raft.tick_count - self._taken_tick >= RECLAIM_TICKS:
             if self._reclaimable_bytes != self._reclaimable_bytes_when_taken:
                 freed_bytes += self._reclaimable_bytes
-            if self._space.is_low:
+            if self._space.is_low or self._is_due_for_follower:
                 min_bytes = 1  # a few small delete commands can free a lot of space
         return freed_bytes >= max(1, min_bytes)
+
+    @property
+    def _is_due_for_follower(self) -> bool:
+        """Whether a full follower waits for a snapshot, which may be smaller than the last one."""
+        ticks = RECLAIM_TICKS * (1 + self._snapshots.state_bytes // _OFFERED_STATE_BYTES)
+        return self._raft.tick_count - self._taken_tick >= ticks and any(
+            progress.is_full and (progress.transfer is None or progress.is_snapshot_refused)
+            for progress in self._raft.progress.values()
+        )
 
     @property
     def _interval_bytes(self) -> int:
@@ -237,7 +267,9 @@ class Compaction:
         limits, newest = self._limits, self._snapshots.newest
         max_bytes, state_bytes = self._config.snapshot_log_bytes, self._snapshots.state_bytes
         if self._space.is_low:
-            return min(self._store.segment_bytes, max_bytes)
+            # The log must not take the space that its snapshot needs.
+            room_bytes = max(state_bytes, self._store.free_bytes // 4)
+            return min(self._store.segment_bytes, max_bytes, room_bytes)
         if state_bytes > SNAPSHOT_LOG_BYTES:
             # With a fixed interval, the total size of all snapshots would grow quadratically.
             max_bytes = max(max_bytes, state_bytes // 2)
@@ -264,7 +296,8 @@ class Compaction:
         assert term is not None
         self.is_taking = True
         self._taken_tick = self._raft.tick_count
-        self._log_bytes = 0
+        max_bytes = self._space.snapshot_started(self._next_snapshot_bytes)
+        self._taken_log_bytes, self._log_bytes = self._log_bytes, 0
         self._is_useful = self._is_entry_requested = False
         self._reclaimable_bytes_when_taken = self._reclaimable_bytes
         self._idle.snapshot_taken(machine)
@@ -274,9 +307,6 @@ class Compaction:
             self._retry_tick = None
         configuration = self._raft.membership.configuration_at(index)
         meta = Meta(self._config.cluster, configuration, index, term, machine.now_ms, body_files)
-        # Leave room for the log to grow while the snapshot is being written.
-        free_bytes = self._store.free_bytes
-        max_bytes = max(free_bytes // 2, free_bytes - self._space.reserved_bytes // 2)
         self._snapshots.take(
             meta,
             lambda: dump(machine, self._limits.snapshot_piece_bytes),
@@ -289,6 +319,8 @@ class Compaction:
         self._backups.taken(snapshot, problem, self._raft.tick_count)
         if snapshot is None:
             self.failures += 1
+            self._log_bytes += self._taken_log_bytes
+            self._remove_older()
             if self._failing_since_s is None:
                 self._failing_since_s = self._clock.seconds()
             text = "failed to write a snapshot for a backup"
@@ -301,6 +333,7 @@ class Compaction:
         self._failing_since_s = None
         if self._snapshots.newest is not snapshot:
             # A newer snapshot from the leader has been installed.
+            self._remove_older()
             return
         self._raft.compacted(snapshot, 0)
         # A snapshot that was taken only for a backup does not purge the log.
@@ -361,6 +394,8 @@ class Compaction:
 
     def _free_space_measured(self) -> None:
         self._is_removing = False
+        if not self.is_taking:
+            self._space.snapshot_ended()
 
     # -- backups ------------------------------------------------------------------------------
 

@@ -211,6 +211,7 @@ class ClientProtocol(HelloProtocol):
                     limit.node,
                     limit.size_bytes,
                     node.machine.space.is_exhausted,
+                    node.is_disk_full,
                 )
                 self._reply_now(id, failures)
             case w.MembersRequest():

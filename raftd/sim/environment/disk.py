@@ -25,6 +25,13 @@ Keep = Callable[[str, int], bool]
 _UNLIMITED = 1 << 50  # bytes
 
 
+class NoSpace(OSError):
+    """A write that exceeds the capacity of a disk. The part that fits has been written."""
+
+    def __init__(self) -> None:
+        super().__init__(errno.ENOSPC, "the simulated disk has reached its capacity")
+
+
 def keep_nothing(path: str, sector: int) -> bool:
     return False
 
@@ -53,6 +60,16 @@ class MemoryFile:
 
     def write(self, offset: int, data: bytes) -> None:
         self._disk.maybe_inject_fault("write")
+        image = self._image.cached
+        if offset + len(data) > len(image) + -len(image) % SECTOR_BYTES:
+            room = self._disk.free("") + len(image) - offset
+            if room < len(data):
+                if room > 0:
+                    self._store(offset, data[:room])
+                raise NoSpace
+        self._store(offset, data)
+
+    def _store(self, offset: int, data: bytes) -> None:
         image = self._image.cached
         if len(image) < offset:
             image.extend(bytes(offset - len(image)))
@@ -271,6 +288,8 @@ class Disk(MemoryFileSystem):
         self.temporary_errors = 0
         #: The size of the disk in bytes, or None for no limit.
         self.capacity: int | None = None
+        #: Whether the capacity was set while the node was running, so that a write may not fit.
+        self.has_shrunk = False
         self._planned_errors: dict[str, BaseException] = {}
         #: Number of operations until the interruption, and whether it is a power failure.
         self._interrupt: tuple[int, bool] | None = None
@@ -296,6 +315,7 @@ class Disk(MemoryFileSystem):
     def limit_free_space(self, size: int) -> None:
         """Limit the free space to `size` bytes until `remove_limit` is called."""
         self.capacity = self.used + size
+        self.has_shrunk = True
 
     def remove_limit(self) -> None:
         self.capacity = None
@@ -315,9 +335,7 @@ class Disk(MemoryFileSystem):
         error = self._planned_errors.pop(operation, None)
         if error is not None:
             raise error
-        if operation == "write" and (
-            self.is_full or (self.capacity is not None and self.used >= self.capacity)
-        ):
+        if operation == "write" and self.is_full:
             raise OSError(errno.ENOSPC, "simulated")
         if self._interrupt is not None and operation != "read":
             remaining, power = self._interrupt

@@ -307,7 +307,7 @@ def announced(cluster: SimCluster, node: int, since: int) -> list[bool]:
 def test_new_leader_with_low_disk_waits_for_other_nodes():
     cluster = started()
     heir = follower(cluster)
-    cluster.disks[heir].limit_free_space(KILO)
+    cluster.disks[heir].limit_free_space(100 * KILO)
     cluster.run(2_000)
     since = cluster[heir].raft.log.last_index
     results: list[AdminResult] = []

@@ -14,7 +14,7 @@ from raftd.cli.main import main
 from raftd.testing import local_cluster
 from raftd.testing.local_cluster import LocalNode, wait_for
 from tests.processes.harness import ProcessCluster
-from tests.processes.storage.harness import MEBI, get_free_bytes
+from tests.processes.storage.harness import MEBI, get_free_bytes, mount_small_disk
 
 RESERVE = 8 * MEBI
 TWISTD = """
@@ -37,14 +37,8 @@ def without_pause_between_backups(monkeypatch):
 @pytest.fixture
 def disk(tmp_path):
     """A file system of 32 MiB."""
-    directory = tmp_path / "disk"
-    directory.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", "size=32m", "none", str(directory)]
-    mounted = subprocess.run(mount, capture_output=True, text=True)
-    if mounted.returncode:
-        pytest.skip(f"a small file system cannot be mounted here: {mounted.stderr.strip()}")
-    yield directory
-    subprocess.run(["umount", "--lazy", str(directory)], check=True)
+    with mount_small_disk(tmp_path / "disk") as directory:
+        yield directory
 
 
 class BackedUpNode(ProcessCluster):

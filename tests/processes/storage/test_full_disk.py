@@ -1,43 +1,34 @@
-"""Real nodes on small file systems: they reject puts before the disk is full, and stop safely if it
+"""Real nodes on small file systems: they reject puts before the disk is full, and recover if it
 becomes full."""
 
 from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
+from raftd.client import Client
 from raftd.testing.local_cluster import wait_for
+from tests.cli.harness import run
 from tests.processes.harness import Closed, LineClient, ProcessCluster
-from tests.processes.storage.harness import MEBI, get_free_bytes
+from tests.processes.storage.harness import MEBI, get_free_bytes, mount_small_disk
+from tests.work.harness import Workers
 
 BODY = b"x" * 20_000
 #: Number of jobs that remain when the others are deleted.
 KEPT = 50
+FULL = "the disk is full"
 
 
 @pytest.fixture
 def small_disks(tmp_path) -> Iterator[list[Path]]:
     """Mount file systems of 32 MiB as the data directories of three nodes."""
-    directories = []
-    try:
-        for node in (1, 2, 3):
-            directory = tmp_path / "data" / str(node)
-            directory.mkdir(parents=True)
-            mounted = subprocess.run(
-                ["mount", "-t", "tmpfs", "-o", "size=32m", "none", str(directory)],
-                capture_output=True,
-                text=True,
-            )
-            if mounted.returncode:
-                pytest.skip(f"a small file system cannot be mounted here: {mounted.stderr.strip()}")
-            directories.append(directory)
-        yield directories
-    finally:
-        for directory in directories:
-            subprocess.run(["umount", "--lazy", str(directory)], check=True)
+    with ExitStack() as stack:
+        yield [stack.enter_context(mount_small_disk(tmp_path / "data" / node)) for node in "123"]
 
 
 def fill(client: LineClient, max_jobs: int) -> tuple[list[int], bytes]:
@@ -120,23 +111,110 @@ def delete_until_closed(client: LineClient) -> None:
         assert {client.read_line() for _ in range(50)} == {b"NOT_FOUND"}
 
 
-def test_full_disk_stops_the_node_without_losing_jobs(tmp_path, small_disks):
+def read_readiness(cluster: ProcessCluster, node: int) -> str:
+    """Return "ready", the node's reason why it is not, or "" if it does not reply."""
+    try:
+        with closing(HTTPConnection(*cluster.address(node, "http"), timeout=5)) as connection:
+            connection.request("GET", "/readyz")
+            response = connection.getresponse()
+            return "ready" if response.status == 200 else response.read().decode()
+    except OSError:
+        return ""
+
+
+def wait_for_readiness(cluster: ProcessCluster, node: int, text: str) -> None:
+    def has_text() -> bool:
+        cluster.check()
+        readiness = read_readiness(cluster, node)
+        return readiness == text if text == "ready" else text in readiness
+
+    wait_for(has_text, 60, f"node {node} reports {text!r}")
+
+
+@pytest.fixture
+def workers(tmp_path) -> Iterator[Workers]:
+    with closing(Workers(tmp_path, "", "default")) as workers:
+        yield workers
+
+
+def make_url(cluster: ProcessCluster, *nodes: int) -> str:
+    return "raftd://" + ",".join("{}:{}".format(*cluster.address(n, "client")) for n in nodes)
+
+
+def run_job(workers: Workers, url: str, text: str) -> None:
+    with Client(url, timeout=60) as client:
+        client.put("default", text)
+    workers.wait_for(f"done {text}")
+
+
+@pytest.mark.load
+def test_node_starts_on_a_disk_that_another_program_has_filled(tmp_path, small_disks, workers):
     with ProcessCluster(tmp_path, 1, snapshot_log_bytes=MEBI, min_free_disk_bytes=0) as cluster:
         client = cluster.client(1)
-        ids = [client.put(b"job %d" % number) for number in range(100)]
+        ids = [client.put(b"job %d" % number, delay=600) for number in range(100)]
+        workers.url = make_url(cluster, 1)
+        workers.start("tasks:work")
+        run_job(workers, workers.url, "before")
         ballast = small_disks[0] / "ballast"
-        with ballast.open("wb", buffering=0) as file:  # a file of another program
+        with ballast.open("wb", buffering=0) as file, suppress(OSError):
             while True:
-                try:
-                    file.write(bytes(MEBI))
-                except OSError:
-                    break
+                file.write(bytes(MEBI))
         with pytest.raises(Closed):
             delete_until_closed(client)
-        node = cluster.running[1]
-        assert node.process.wait(timeout=30) == 70
-        assert "No space left on device" in cluster.log(1)
-        ballast.unlink()
+        # The node exits only if a write fails before it has measured the free space again.
+        process = cluster.running[1].process
+        wait_for(lambda: process.poll() is not None or FULL in read_readiness(cluster, 1))
+        assert process.poll() in (None, 70)
+        cluster.kill(1)
         cluster.start(1)
+        wait_for_readiness(cluster, 1, FULL)
+        ballast.unlink()
+        wait_for_readiness(cluster, 1, "ready")
+        run_job(workers, workers.url, "after")
         client_after_restart = cluster.client(1)
         assert all(client_after_restart.reserve_and_delete(id) for id in ids)
+
+
+@pytest.mark.load
+@pytest.mark.parametrize("remedy", ["delete jobs", "add space"])
+def test_full_node_stays_up_and_catches_up(tmp_path, workers, remedy):
+    """The jobs that remain need much more space than the node has left."""
+    settings = {"snapshot_log_bytes": 4 * MEBI, "min_free_disk_bytes": 8 * MEBI}
+    with (
+        mount_small_disk(tmp_path / "data" / "3") as disk,
+        ProcessCluster(tmp_path, 3, **settings) as cluster,
+    ):
+        cluster.wait_for_followers()
+        workers.url = make_url(cluster, 3)
+        workers.start("tasks:work")
+        run_job(workers, workers.url, "before")
+        with Client(make_url(cluster, 1, 2), timeout=60) as client:
+            bodies = [bytes([number]) * (MEBI // 4) for number in range(160)]
+            kept = {client.put("kept", body): body for body in bodies[:40]}
+            for body in bodies[40:]:
+                client.put("backlog", body)
+        wait_for_readiness(cluster, 3, FULL)
+        wait_for(lambda: "node 3 is not ready: its disk is full" in read_status(cluster))
+        run_job(workers, make_url(cluster, 3, 2), "while full")
+        cluster.kill(3)
+        cluster.start(3)
+        wait_for_readiness(cluster, 3, FULL)
+
+        if remedy == "delete jobs":
+            cleared = run("tube", "clear", "backlog", "ready", "--url", make_url(cluster, 3, 1))
+            assert cleared.returncode == 0, cleared.stderr
+            wait_for_readiness(cluster, 3, "ready")
+            cluster.kill(1)
+        else:
+            cluster.kill(1)  # commits now wait for node 3
+            subprocess.run(["mount", "-o", "remount,size=128m", str(disk)], check=True)
+            wait_for_readiness(cluster, 3, "ready")
+        run_job(workers, make_url(cluster, 3), "after")
+        with Client(make_url(cluster, 3), timeout=60) as client:
+            assert all(client.peek(id).body == body for id, body in kept.items())
+        assert "damaged" not in cluster.log(3)
+
+
+def read_status(cluster: ProcessCluster) -> str:
+    result = run("status", "--config", str(cluster.config))
+    return " ".join((result.stdout + result.stderr).split())
