@@ -70,6 +70,11 @@ BODY_FAULTS: dict[str, float] = {
     "damaged copies": 0.5,  # a bit flips in the body of one job on all nodes, or on all but one
     "temporary read error": 0.3,  # reads of body files fail as without file descriptors
 }
+#: Faults of the runs with small disks, likewise.
+SPACE_FAULTS: dict[str, float] = {
+    "small disk": 0.2,  # one or all disks have little or no free space until the faults end
+    "disk filled in a transfer": 0.3,
+}
 SHAPES = ("isolation", "halves", "majorities ring", "bridge")
 
 
@@ -118,6 +123,8 @@ class SimOptions(msgspec.Struct, frozen=True):
     max_memory_bytes: int = 0
     #: The feature level of the nodes until they are upgraded to the next level.
     level: int = FEATURE_LEVEL
+    #: Whether nodes reserve little disk space, and the run ends by filling disks.
+    has_small_disks: bool = False
 
     def find_memory_limit(self, node: int) -> int:
         return self.max_memory_bytes if node % 2 else self.max_memory_bytes * 3 // 2
@@ -279,6 +286,15 @@ def draw(seed: int) -> SimOptions:
             for name, max_rate in BODY_FAULTS.items()
             if not is_fault_free and body_random.random() < 0.6
         }
+    if has_small_disks := seed % 13 >= 10:
+        space_random = Random(f"space {seed}")
+        limits.setdefault("segment_bytes", 20_000)
+        limits.setdefault("snapshot_chunk_bytes", 4_000)
+        fault_rates |= {
+            name: round(max_rate * intensity * space_random.uniform(0.2, 1), 3)
+            for name, max_rate in SPACE_FAULTS.items()
+            if not is_fault_free and space_random.random() < 0.6
+        }
     options = SimOptions(
         seed=seed,
         nodes=nodes,
@@ -318,6 +334,7 @@ def draw(seed: int) -> SimOptions:
         sessions=random.choice((0, 0, 2, 5)),
         max_memory_bytes=_draw_memory_limit(seed),
         level=FEATURE_LEVEL - 1 if "upgrade" in fault_rates and seed % 7 == 5 else FEATURE_LEVEL,
+        has_small_disks=has_small_disks,
     )
     if options.sessions and seed % 4 == 1:
         return msgspec.structs.replace(options, users="plaintext" if seed % 8 == 1 else "tls")
@@ -341,7 +358,7 @@ def plan(options: SimOptions) -> list[Event]:
         while (at_ms := at_ms + random.expovariate(options.faults[kind]) * 1000) < FAULT_MS:
             yield Event(int(at_ms), kind, numbers(random))
 
-    separate = {*SEPARATELY_SEEDED_FAULTS, *BODY_FAULTS}
+    separate = {*SEPARATELY_SEEDED_FAULTS, *BODY_FAULTS, *SPACE_FAULTS}
     faults = [
         event
         for kind in options.faults

@@ -8,7 +8,7 @@ from random import Random
 import msgspec
 
 from raftd.errors import StorageError, TooOld
-from raftd.limits import MAX_JOB_BYTES, TICK_MS, Limits
+from raftd.limits import MAX_JOB_BYTES, MIN_FREE_DISK_BYTES, TICK_MS, Limits
 from raftd.node.config import NodeConfig
 from raftd.node.wall_clock import BootClock
 from raftd.raft.ready import Persist
@@ -22,7 +22,7 @@ from raftd.sim.clients.line import SimClient
 from raftd.sim.clients.session import SimSession
 from raftd.sim.clients.users import Users
 from raftd.sim.damage import DamageRecord
-from raftd.sim.environment.disk import Disk, Interrupted
+from raftd.sim.environment.disk import Disk, Interrupted, NoSpace
 from raftd.sim.environment.network import SimNetwork
 from raftd.sim.environment.process import Process
 from raftd.sim.environment.scheduler import US_PER_MS
@@ -211,11 +211,13 @@ class Simulation(TracedWorld):
             options.heartbeat_ms,
             Settings(MAX_JOB_BYTES, options.session_timeout_ms),
             options.snapshot_log_bytes,
+            min_free_disk_bytes=0 if options.has_small_disks else MIN_FREE_DISK_BYTES,
             level=self.levels.setdefault(node, max(self.levels.values())),
             limits=self._limits,
             costs=self.costs,
             max_memory_bytes=options.find_memory_limit(node),
         )
+        self.disks[node].has_shrunk = False
         try:
             process = Process(
                 self,
@@ -233,6 +235,10 @@ class Simulation(TracedWorld):
             self.count_event("(node refused to start with a damaged disk)")
             return
         except (OSError, Interrupted) as error:
+            # A new directory needs space, and so does the copy of a damaged log tail.
+            is_intact = self.disks[node].exists(f"data/{node}/log") and node != self.damage.node
+            if isinstance(error, NoSpace) and is_intact:
+                raise Violation(f"I56: node {node} cannot start on a full disk") from error
             self.note(f"node {node} cannot start: {error!r}")
             self.disks[node].exit()
             if isinstance(error, Interrupted) and error.power:
@@ -310,6 +316,8 @@ class Simulation(TracedWorld):
             raise Violation(
                 f"R35: node {process.node_id} stopped because of a bug: {error!r}"
             ) from error
+        if isinstance(error, NoSpace) and not self.disks[process.node_id].has_shrunk:
+            raise Violation(f"I56: node {process.node_id} has filled its disk") from error
         self.note(f"node {process.node_id} stopped: {error}")
         self._restart_later(process, power=False)
 

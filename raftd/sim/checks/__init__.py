@@ -6,7 +6,7 @@ expensive, so they run less often.
 
 Read `records.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and `log_time.py`
 check consensus, and `states.py`, `compare.py`, `bodies.py`, `waits.py` and `access.py` check the
-queue. `convergence.py`, `history.py` and `damaged_jobs.py` run at the end.
+queue. `convergence.py`, `history.py`, `full_disks.py` and `damaged_jobs.py` run at the end.
 """
 
 from __future__ import annotations

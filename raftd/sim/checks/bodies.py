@@ -56,6 +56,7 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
     """Check each body that the process loads, and its files after each change of its snapshots."""
     node, copies, snapshots = process.node_id, process.node.body_copies, process.store.snapshots
     load, add, remove_older = copies.load, snapshots.add, snapshots.remove_older
+    give_up = process.store.bodies.give_up
 
     def checked_load(id: int, body: StoredBody, done: OnBody) -> None:
         def loaded(data: bytes | None) -> None:
@@ -97,7 +98,19 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
 
         remove_older(in_use, files_in_use, removed)
 
+    def checked_give_up(numbers: list[int]) -> None:
+        last_index = process.node.raft.log.commit_index
+        require(
+            len(run.committed) > last_index,
+            "I56",
+            f"node {node} gave up body files although no entry was committed without it",
+        )
+        run.damaged_files.update(numbers)
+        process.world.count_event("(body files given up for a snapshot)")
+        give_up(numbers)
+
     # Patch the instances, as in `watch_moves`.
+    process.store.bodies.give_up = checked_give_up  # type: ignore[method-assign]
     copies.load = checked_load  # type: ignore[method-assign]
     snapshots.add = checked_add  # type: ignore[method-assign]
     snapshots.remove_older = checked_remove  # type: ignore[method-assign]

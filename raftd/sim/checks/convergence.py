@@ -25,6 +25,7 @@ from raftd.raft.quorum import has_majority
 from raftd.schema.levels import CLIENTS_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.sim.checks import Violation, history
 from raftd.sim.checks.damaged_jobs import check_damaged_jobs
+from raftd.sim.checks.full_disks import check_full_disks
 from raftd.sim.checks.limits import check_drains
 from raftd.sim.checks.states import compare_states
 from raftd.sim.environment.process import Process
@@ -490,5 +491,7 @@ class ConvergenceCheck:
             raise Violation(f"history check failed: {verdict.problems[0]}")
         if not verdict.is_conclusive:
             self._sim.count_event("(inconclusive history: too many unanswered requests)")
+        if self._sim.options.has_small_disks and self._is_majority(self._alive):
+            check_full_disks(self._sim, list(self._alive))
         if checks.damaged_files and self._is_majority(self._alive):
             check_damaged_jobs(self._sim, list(self._alive.values()))

@@ -10,6 +10,8 @@ from raftd.sim.simulation import Simulation
 
 _MIN_LOW_DISK_DURATION_MS = 2_000
 _FREE_BYTES = (20_000, 200_000, 2_000_000)
+#: Amounts of free space around the limits of a node that reserves as little as possible.
+_SMALL_FREE_BYTES = (0, 12_000, 20_000, 40_000, 80_000, 160_000)
 
 
 def slow_down(sim: Simulation, fault: Fault) -> bool:
@@ -56,6 +58,17 @@ def limit_space(sim: Simulation, fault: Fault) -> bool:
         sim.scheduler.after(
             (_MIN_LOW_DISK_DURATION_MS + fault.duration_ms) * US_PER_MS, disk.remove_limit
         )
+    return True
+
+
+def shrink(sim: Simulation, fault: Fault) -> bool:
+    """Leave little free space on one disk or on all, and sometimes restart the target node."""
+    nodes = sim.nodes if fault.random_values[2] % 4 == 0 else [fault.node]
+    for node in nodes:
+        choice = fault.random_values[3] // node
+        sim.disks[node].limit_free_space(_SMALL_FREE_BYTES[choice % len(_SMALL_FREE_BYTES)])
+    if fault.random_values[2] % 3 == 0:
+        crash(sim, fault.node, fault.duration_ms)
     return True
 
 

@@ -71,6 +71,24 @@ def interrupt_transfer(sim: Simulation, fault: Fault) -> bool:
     return True
 
 
+def fill_disk_during_transfer(sim: Simulation, fault: Fault) -> bool:
+    """Take all free space from a follower that has received a part of a snapshot."""
+    if not _take_follower_offline(sim, fault):
+        return False
+
+    def fill() -> bool:
+        process, disk = sim.running.get(fault.node), sim.disks[fault.node]
+        if process is None or not process.store.incoming.is_incomplete:
+            return False
+        sim.count_event("disk filled in a transfer: done")
+        disk.limit_free_space(0)
+        sim.scheduler.after(fault.duration_ms * US_PER_MS, disk.remove_limit)
+        return True
+
+    _retry_during_transfer(sim, fill)
+    return True
+
+
 def corrupt_transfer(sim: Simulation, fault: Fault) -> bool:
     """Corrupt the snapshot that a node receives when it comes back online.
 
