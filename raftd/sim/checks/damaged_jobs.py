@@ -40,6 +40,8 @@ def check_damaged_jobs(sim: Simulation, processes: list[Process]) -> None:
             "I54",
             f"node {process.node_id} reports the wrong jobs as lost",
         )
+    # The scrub can save a job with a block that a node had read before the damage.
+    lost = set.intersection(*(_find_damaged(sim, process) for process in processes))
     repaired = set.union(*damaged.values()) - lost
     process = processes[sim.options.seed % len(processes)]
     for id in sorted(lost)[:_RESERVED_JOBS] + sorted(repaired)[:_RESERVED_JOBS]:
