@@ -18,6 +18,7 @@ from raftd.cli.backups.disk_space import BackupSpace
 from raftd.cli.backups.encryption import EncryptedFiles, encrypt, is_encrypted
 from raftd.cli.backups.new_directory import (
     building_directory,
+    check_is_replaceable,
     find_warnings,
     replace_tokens,
     write_file,
@@ -267,6 +268,9 @@ def restore(
     fs = RealFileSystem()
     if not os.path.isfile(path):
         raise CommandRefused(f"{path} does not exist")
+    if os.path.islink(directory):  # the data belongs on the disk that the link names
+        directory = os.path.realpath(directory)
+    check_is_replaceable(directory)
     if os.path.lexists(directory) and (not os.path.isdir(directory) or os.listdir(directory)):
         raise CommandRefused(
             f"{directory} is not empty: restore to another directory, or stop its node and move "

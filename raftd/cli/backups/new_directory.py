@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from collections.abc import Iterable, Iterator
@@ -13,6 +14,7 @@ import msgspec
 
 from raftd.cli.support.output import describe_jobs
 from raftd.common.passwords import hash_token, new_token
+from raftd.errors import CommandRefused
 from raftd.jobs.auth.users import Token
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.write import dump
@@ -30,6 +32,16 @@ _NEW_TOKEN = "restored"
 _MAX_IDS_PER_MS = 1_000
 #: How far the clock can be behind the time of a backup without a warning.
 _CLOCK_TOLERANCE_MS = 60_000
+
+
+def check_is_replaceable(directory: str) -> None:
+    """Raise CommandRefused if no new directory can be renamed to `directory`."""
+    if os.path.ismount(directory):
+        raise CommandRefused(
+            f"{directory} is a mount point, so it cannot be replaced: mount its file system at "
+            f"{os.path.dirname(os.path.abspath(directory))}, and keep the node's files in the "
+            f"directory {os.path.basename(directory)} on it. Nothing was changed"
+        )
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from raftd.cli.backups.damaged_bodies import describe_damage
 from raftd.cli.backups.directory_state import DirectoryState
 from raftd.cli.backups.new_directory import (
     building_directory,
+    check_is_replaceable,
     find_warnings,
     write_file,
     write_state,
@@ -54,6 +55,7 @@ def create_new_cluster(
     be missing. Raises RaftdError or OSError, in which case nothing is changed.
     """
     fs = RealFileSystem()
+    check_is_replaceable(directory)
     suffix = os.urandom(4).hex()
     kept, new = f"{directory}.before-{suffix}", f"{directory}.new-{suffix}"
     with lock_directory(fs, directory), building_directory(new):

@@ -98,6 +98,26 @@ def test_recover_lists_valid_tokens_of_a_new_cluster(directory):
     assert notes[-1] == "token first of user root is valid and does not expire"
 
 
+def test_restore_follows_a_link_to_another_disk(directory):
+    (directory / "disk/node").mkdir(parents=True)
+    (directory / "data").symlink_to("disk/node")
+    restore_backup(directory)
+    assert (directory / "data").is_symlink()
+    assert (directory / "disk/node/snap").is_dir()
+
+
+def test_mount_point_is_refused_before_any_work(directory, monkeypatch):
+    restore_backup(directory)
+    before, address = sorted(directory.rglob("*")), MemberAddress("127.0.0.1", free_ports(1)[0], 0)
+    monkeypatch.setattr("os.path.ismount", lambda path: path == str(directory / "data"))
+    remedy = f"is a mount point.*mount its file system at {directory},"
+    with pytest.raises(CommandRefused, match=remedy):
+        restore_backup(directory)
+    with pytest.raises(CommandRefused, match=remedy):
+        create_new_cluster(str(directory / "data"), 1, address, print)
+    assert sorted(directory.rglob("*")) == before
+
+
 def test_restore_can_replace_all_tokens_with_one_for_an_operator(directory):
     machine, warnings = restore_backup(directory, new_token_file=str(directory / "token"))
     assert [find_user(machine, token) for token in ("one", "two")] == [None, None]
