@@ -249,7 +249,9 @@ class Log:
         """
         if self.applied_index < self.evicted_index:
             return _limit_size(self._fetched[:count], size_bytes)
-        last = min(self.commit_index, self.applied_index + count)
+        last = self.applied_index + count
+        if last > self.commit_index:  # faster than `min`
+            last = self.commit_index
         return self.bounded_slice(self.applied_index + 1, last, size_bytes)
 
     def entries_fetched(self, fetch: EntriesFetch, entries: Sequence[Entry]) -> None:

@@ -459,7 +459,8 @@ class SegmentedLog:
             if self._needs_mark(entries[0].index):
                 self._mark(entries[0].index, self.number, self._end)
             self._last_index = entries[-1].index
-            segment.last_index = max(segment.last_index, entries[-1].index)
+            if entries[-1].index > segment.last_index:  # faster than `max`
+                segment.last_index = entries[-1].index
         offset = self._end
         segment.size_bytes = self._end = find_batch_end(offset, entries)
 
@@ -476,7 +477,8 @@ class SegmentedLog:
             self._file.write(offset, data)
             if entries or not self._remove_preallocated(self._file):
                 self._file.sync()
-                self._file_bytes = max(self._file_bytes, self._written)
+                if self._written > self._file_bytes:
+                    self._file_bytes = self._written
 
         return write
 
