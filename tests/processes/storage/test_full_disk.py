@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.client import Client
+from raftd.client import Client, TubeFull
 from raftd.testing.local_cluster import wait_for
 from tests.cli.harness import run
 from tests.processes.harness import Closed, LineClient, ProcessCluster
@@ -142,8 +142,15 @@ def make_url(cluster: ProcessCluster, *nodes: int) -> str:
 
 
 def run_job(workers: Workers, url: str, text: str) -> None:
+    """Run a job. Puts are accepted again only some time after a node has become ready."""
+
+    def try_put() -> bool:
+        with suppress(TubeFull):
+            return bool(client.put("default", text))
+        return False
+
     with Client(url, timeout=60) as client:
-        client.put("default", text)
+        wait_for(try_put, 60, "a put once there is space")
     workers.wait_for(f"done {text}")
 
 
