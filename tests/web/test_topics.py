@@ -207,7 +207,7 @@ def test_waiting_request_fails_when_gateway_is_closed():
     )
     call = listener.begin("GET", "/message/t")
     cluster.run(50)
-    listener.node.gateway._abandon_sessions()
+    listener.node.gateway.close()
     listener.node.wake()
     cluster.run(20)  # clients are notified in the next loop iteration
     assert call.response == (503, NO)
