@@ -23,6 +23,8 @@ from raftd.storage.filesystem import File
 Keep = Callable[[str, int], bool]
 
 _UNLIMITED = 1 << 50  # bytes
+#: The unit in which file systems allocate space. A file can fill its last block on a full disk.
+_BLOCK_BYTES = 4096
 
 
 class NoSpace(OSError):
@@ -61,7 +63,7 @@ class MemoryFile:
     def write(self, offset: int, data: bytes) -> None:
         self._disk.maybe_inject_fault("write")
         image = self._image.cached
-        if offset + len(data) > len(image) + -len(image) % SECTOR_BYTES:
+        if offset + len(data) > len(image) + -len(image) % _BLOCK_BYTES:
             room = self._disk.free("") + len(image) - offset
             if room < len(data):
                 if room > 0:
