@@ -20,7 +20,7 @@ from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.tube_purposes import VALUE_DELAY_S
-from raftd.schema.users import Quota, Right, SetQuota
+from raftd.schema.users import Login, Quota, Right, SetQuota
 from raftd.server.native.workflows import find_child_results
 from tests.jobs.auth.harness import ROOT, Secured, only
 from tests.jobs.harness import JOB, Queue
@@ -237,6 +237,12 @@ def test_one_user_does_not_evict_the_outcomes_of_another(monkeypatch):
     first, *_ = (queue.finish(b"") for _ in range(300))
     assert queue.machine.tracking.endings.find(first) is None
     assert queue.machine.tracking.endings.find(kept) == ("mail", "done")
+
+
+def test_values_have_one_owner_until_the_cluster_has_users():
+    queue = Queue()
+    queue.do(c.LogIn(1, Login("node", "node 1")), c.Perform(1, value("key")))
+    assert values.find(queue.machine, RESULTS, "key", queue.now).owner == ""
 
 
 def test_the_number_of_keys_depends_on_the_limit(monkeypatch):

@@ -31,8 +31,8 @@ def has_right(queue: Queue, session: AnySession, right: Right, tube: Tube) -> bo
 
 
 def identity(queue: Queue, session: AnySession) -> str:
-    """Return the session's user (`Access.identity`)."""
-    return queue.access.identity(session.login, queue.now_ms)
+    """Return the session's user (`Access.identity`), or "" if the cluster has no users."""
+    return queue.access.identity(session.login, queue.now_ms) if queue.access.is_enabled else ""
 
 
 def permitted_tubes(queue: Queue, session: ConnectionSession) -> list[Tube]:

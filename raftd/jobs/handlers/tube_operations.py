@@ -43,7 +43,7 @@ def declare(
     if client and name not in client.declared and len(client.declared) >= MAX_SESSION_TUBES:
         return r.TooMany()
     if is_new:
-        owner = permissions.identity(queue, session) if access.is_enabled else ""
+        owner = permissions.identity(queue, session)
         if owner and not access.can_declare_tube(session.login, queue.now_ms):
             return r.OverQuota()
         queue.add_declaration(name, owner)
