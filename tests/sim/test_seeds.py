@@ -142,6 +142,9 @@ CAUGHT_BY = {
     "run of puts mixes the tubes of sessions": find_test(
         "tests/jobs/test_runs.py", "test_puts_of_sessions_with_different_tubes_are_different_runs"
     ),
+    "damaged job keeps the credit of its subscription": find_test(
+        "tests/server/test_damaged_jobs.py", "test_subscription_keeps_its_credit"
+    ),
     "new session mistaken for the old one": find_test(
         "tests/client/core/test_core.py", "test_new_session_is_recognized_by_its_number"
     ),
