@@ -1,0 +1,9 @@
+"""A small shop that uses every feature of raftd, and the conditions under which it is tried.
+
+    python -m tests.shop --help
+
+The application is in `storefront.py` (producers), `handlers.py`, `tasks.py` and `plain_workers.py`.
+It uses only what the last release offers, so that it also runs with that version. `deployment.py`
+runs it on three nodes, `conditions.py` has the limits and faults, and `rules.py` judges it from
+the records in `records.py`, without knowledge of raftd's implementation.
+"""

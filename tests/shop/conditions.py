@@ -1,0 +1,243 @@
+"""The limits and faults under which the shop must work.
+
+Each condition is a context manager. It ends as it would in production, without a repair of jobs.
+Combined conditions begin in the order of `CONDITIONS`, because the first need a working cluster.
+"""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+import time
+from contextlib import contextmanager
+
+from tests.paths import ROOT
+from tests.shop.deployment import DISK_BYTES, POLICIES, QUOTA, STOREFRONT, TUBES, USERS, WORKERS
+from tests.shop.handlers import read_step
+from tests.shop.records import record
+from tests.shop.storefront import GONE
+
+#: Free space of a low disk. The threshold is at least 128 MiB.
+LOW_DISK_BYTES = 110 << 20
+
+
+@contextmanager
+def paused(shop, *tubes):
+    for tube in tubes:
+        shop.queue.pause(tube)
+    yield
+    for tube in tubes:
+        shop.queue.resume(tube)
+
+
+def wait_for_job(shop, tube):
+    """Return a waiting job of a placed order, the name of the order, and that of the step."""
+
+    def find():
+        for job in shop.queue.find(tube, state="ready"):
+            order, _, step = read_step(shop.queue.peek(job.id).body).partition("/")
+            if "placed" in shop.ledger.orders[order]:
+                return job, order, step
+        return None
+
+    return shop.wait_for(find, f"a job in {tube}")
+
+
+def damaged_body(shop, random):
+    """A bit of one document flips on all nodes."""
+    with paused(shop, "documents"):
+        job, order, step = wait_for_job(shop, "documents")
+        for node in shop.cluster.running:  # the snapshot of a backup moves the bodies to files
+            backup = shop.directory / "snapshot"
+            shop.cluster.run_command("backup", backup, node=node, statuses=(0, 3))
+            backup.unlink()
+        record("given up", order, shop.directory, steps=[step], outcomes=["dead", GONE])
+        shop.destroyed_ids.add(job.id)
+        for path in shop.directory.glob("disks/*/data/bodies/*.bodies"):
+            with path.open("r+b") as file:
+                if (offset := file.read().find(f"{order}/{step}\n".encode())) >= 0:
+                    file.seek(offset)
+                    file.write(bytes([ord(order[0]) ^ 1]))
+    yield
+
+
+def deleted_parent(shop, random):
+    with paused(shop, "images"):
+        job, order, _ = wait_for_job(shop, "images")
+        record("given up", order, shop.directory, steps=["publish"], outcomes=["removed"])
+        shop.queue.delete(job.parent)
+    yield
+
+
+def memory_limit(shop, random):
+    """Orders rush in while no worker gets any, until the cluster rejects them."""
+    shop.ledger.allows_gone_results = True
+    since_s, rejections_s = time.time(), shop.ledger.rejections_s["TubeFull"]
+    with paused(shop, *TUBES):
+        shop.set_pace(0)
+        shop.wait_for(lambda: rejections_s and rejections_s[-1] > since_s, "the memory limit")
+    yield
+
+
+@contextmanager
+def _shrunk(shop, node):
+    def resize(size_bytes):
+        subprocess.run(["mount", "-o", f"remount,size={size_bytes}", path], check=True)
+
+    path = shop.cluster.find_disk(node)
+    resize(shutil.disk_usage(path).used + LOW_DISK_BYTES)
+    yield
+    resize(DISK_BYTES)
+
+
+def low_disk_on_one_node(shop, random):
+    with _shrunk(shop, random.choice(shop.cluster.nodes)):
+        yield
+
+
+def low_disk_on_all_nodes(shop, random):
+    with _shrunk(shop, 1), _shrunk(shop, 2), _shrunk(shop, 3):
+        yield
+
+
+@contextmanager
+def _policies(shop, changes):
+    shop.queue.set_policies({tube: POLICIES.get(tube, {}) | new for tube, new in changes.items()})
+    yield
+    shop.queue.set_policies({tube: POLICIES.get(tube, {}) for tube in changes})
+
+
+def full_tube(shop, random):
+    """The tubes to which running jobs add their next steps have room for one job."""
+    tubes = ("mail", "chores", "celery", "dramatiq", "taskiq", "django")
+    with _policies(shop, {tube: {"max_jobs": 1} for tube in tubes}):
+        yield
+
+
+def changed_policy(shop, random):
+    changes = [{"rate": 5}, {"concurrency": 1}, {"group_concurrency": 1}, {"backoff": [1]}]
+    with _policies(shop, {tube: random.choice(changes) for tube in TUBES}):
+        yield
+
+
+def exhausted_quota(shop, random):
+    for user in USERS:
+        shop.cluster.run_command("user", "quota", user, "--jobs", 5)
+    yield
+    for user in USERS:
+        shop.cluster.run_command("user", "quota", user, "--jobs", QUOTA)
+
+
+def revoked_right(shop, random):
+    user, right = random.choice([(STOREFRONT, "put"), (STOREFRONT, "read"), ("worker", "work")])
+    shop.cluster.run_command("revoke", user, right, "*")
+    yield
+    shop.cluster.run_command("grant", user, right, "*")
+
+
+def rolling_upgrade(shop, random):
+    """The nodes restart one at a time with this version. They start with the last release."""
+    cluster = shop.cluster
+    cluster.source = ROOT
+    for node in random.sample(cluster.nodes, len(cluster.nodes)):
+        cluster.stop(node)
+        cluster.start(node)
+        cluster.wait_for_followers()
+        shop.run_for(1)
+    yield
+
+
+def backup_and_restore(shop, random):
+    """The cluster moves with its backlog, while the storefront is closed and no worker runs."""
+    cluster, backup, pace_s = shop.cluster, shop.directory / "backup", shop.pace_s
+    shop.stop(*WORKERS)
+    shop.run_for(1)
+    shop.close_storefront()
+    cluster.run_command("backup", backup, statuses=(0, 3))
+    cluster.close()
+    for node in cluster.nodes:
+        for path in cluster.find_disk(node).glob("data/*"):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    cluster.run_command("restore", backup, "--node", 1)
+    backup.unlink()
+    cluster.start(1)
+    cluster.wait_for_followers()
+    for node in cluster.nodes[1:]:
+        cluster.start(node, "--join", "{}:{}".format(*cluster.address(1, "client")))
+    shop.wait_for(lambda: cluster.count_voters() == len(cluster.nodes), "the new members")
+    shop.start(*WORKERS)
+    shop.set_pace(pace_s)
+    yield
+
+
+def drained_node(shop, random):
+    process = shop.cluster.running[random.choice(shop.cluster.nodes)].process
+    process.send_signal(signal.SIGUSR1)
+    yield
+    process.send_signal(signal.SIGUSR1)  # this does nothing if the node has been killed
+
+
+@contextmanager
+def _killed(shop, nodes):
+    for node in nodes:
+        shop.cluster.kill(node)
+    yield
+    for node in nodes:
+        shop.cluster.start(node)
+
+
+def lost_node(shop, random):
+    with _killed(shop, [shop.cluster.leader()]):
+        yield
+    shop.cluster.wait_for_followers()
+
+
+def lost_quorum(shop, random):
+    running = sorted(shop.cluster.running)
+    with _killed(shop, random.sample(running, len(running) - 1)):
+        yield
+    shop.cluster.wait_for_followers()
+
+
+def terminated_workers(shop, random):
+    """Busy workers receive SIGTERM, and are restarted when they have exited."""
+    shop.set_pace(0.1)
+    shop.run_for(1)
+    processes = [shop.programs[name] for name in WORKERS]
+    for process in processes:
+        process.terminate()
+    yield
+    shop.wait_for_exit(processes)
+
+
+def killed_workers(shop, random):
+    shop.set_pace(0.1)
+    shop.run_for(1)
+    for name in WORKERS:
+        shop.kill(name)
+    shop.start(*WORKERS)
+    yield
+
+
+CONDITIONS = {
+    function.__name__.replace("_", "-"): contextmanager(function)
+    for function in (
+        damaged_body,
+        deleted_parent,
+        memory_limit,
+        low_disk_on_one_node,
+        low_disk_on_all_nodes,
+        full_tube,
+        changed_policy,
+        exhausted_quota,
+        revoked_right,
+        rolling_upgrade,
+        backup_and_restore,
+        drained_node,
+        lost_node,
+        lost_quorum,
+        terminated_workers,
+        killed_workers,
+    )
+}

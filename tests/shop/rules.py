@@ -1,0 +1,133 @@
+"""The rules by which the shop is judged. They use only its records and the logs.
+
+1. Every acknowledged order ends: its steps run, and its waiter is told the expected outcome.
+2. A step runs again only if it failed, its worker was killed or its reservation has ended.
+3. The steps of an ordered order run in sequence, and a cancelled step does not run.
+4. Nothing is retried in a tight loop, and no log has a traceback.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+from tests.shop.storefront import GONE
+
+#: A tight loop exceeds one of these numbers within a second.
+MAX_RUNS_PER_S = 5
+MAX_EQUAL_LINES_PER_S = 20
+#: Seconds after which a worker must have noticed that a reservation had ended.
+NOTICE_S = 30
+
+
+@dataclass
+class Step:
+    #: The records `started`.
+    runs: list[dict] = field(default_factory=list)
+    done_s: list[float] = field(default_factory=list)
+    failed_s: list[float] = field(default_factory=list)
+    lost_s: list[float] = field(default_factory=list)
+
+
+class Ledger:
+    """The state of the orders, according to the records."""
+
+    def __init__(self):
+        self.steps = defaultdict(Step)
+        #: The last record of each event, by order.
+        self.orders = defaultdict(dict)
+        #: The orders that are being placed, or have not ended.
+        self.open_orders = set()
+        #: For each counter, the time at which it began its last acknowledged order.
+        self.last_placed_s = {}
+        #: The times at which orders were rejected, by the name of the error.
+        self.rejections_s = defaultdict(list)
+        #: Whether results may be missing, as they may after the memory limit was reached.
+        self.allows_gone_results = False
+        self._kills_s = defaultdict(list)
+
+    def add(self, records):
+        for record in records:
+            event, subject, time_s = record["event"], record["subject"], record["time_s"]
+            if event == "started":
+                self.steps[subject].runs.append(record)
+            elif event in ("done", "failed", "lost"):
+                getattr(self.steps[subject], f"{event}_s").append(time_s)
+            elif event == "killed":
+                self._kills_s[subject].append(time_s)
+            else:
+                self._add_to_order(event, subject, record)
+        self.open_orders = {name for name in self.open_orders if self._find_missing(name)}
+
+    def _add_to_order(self, event, name, record):
+        order = self.orders[name]
+        order[event] = record
+        if event == "placing":
+            self.open_orders.add(name)
+        elif event == "placed":
+            self.last_placed_s[order["placing"]["counter"]] = order["placing"]["time_s"]
+        elif event == "not placed":
+            self.rejections_s[record["error"].partition("(")[0]].append(record["time_s"])
+        elif event == "told":
+            record["may_be_gone"] = self.allows_gone_results
+
+    def _find_missing(self, name):
+        """Return what an order lacks to have ended."""
+        order = self.orders[name]
+        if "placed" not in order:
+            return [] if "not placed" in order else ["a reply to its put"]
+        spared = order.get("given up", {}).get("steps", ())
+        missing = [
+            f"step {step}"
+            for step in order["placed"]["steps"]
+            if step not in spared and not self.steps[f"{name}/{step}"].done_s
+        ]
+        return missing if "told" in order else [*missing, "an outcome for its waiter"]
+
+    def find_problems(self):
+        """Yield the violations of the rules. Call this after the shop has had time to drain."""
+        for name in sorted(self.open_orders):
+            yield f"stalled: {name} lacks {', '.join(self._find_missing(name))}"
+        for name, order in self.orders.items():
+            if "placed" in order:
+                yield from self._check_order(name, order)
+        for name, step in self.steps.items():
+            yield from self._check_runs(name, step)
+
+    def _check_order(self, name, order):
+        placed, told = order["placed"], order.get("told")
+        if told is not None:
+            is_excused = told["outcome"] == GONE and told["may_be_gone"]
+            if told["outcome"] not in order.get("given up", placed)["outcomes"] and not is_excused:
+                yield f"wrong outcome: the waiter of {name} was told {told['outcome']}"
+        for step in placed["cancelled"]:
+            if self.steps[f"{name}/{step}"].runs:
+                yield f"cancelled: {name}/{step} ran"
+        for first, second in pairwise(placed["steps"] if placed["is_ordered"] else ()):
+            done_s, runs = self.steps[f"{name}/{first}"].done_s, self.steps[f"{name}/{second}"].runs
+            if runs and not (done_s and done_s[0] <= runs[0]["time_s"]):
+                yield f"order: {name}/{second} started before {first} was done"
+
+    def _check_runs(self, name, step):
+        for earlier, later in pairwise(step.runs):
+            start_s, end_s = earlier["time_s"], later["time_s"]
+            causes_s = step.failed_s + self._kills_s[earlier["worker"]]
+            is_lost = any(start_s <= lost_s <= end_s + NOTICE_S for lost_s in step.lost_s)
+            if not is_lost and not any(start_s <= cause_s <= end_s for cause_s in causes_s):
+                yield f"repeated: {name} ran again after {end_s - start_s:.1f} s"
+        times_s = [run["time_s"] for run in step.runs]
+        if any(b - a < 1 for a, b in zip(times_s, times_s[MAX_RUNS_PER_S:], strict=False)):
+            yield f"tight loop: {name} ran {len(times_s)} times"
+
+
+def check_log(name, text):
+    """Yield the violations of the rules in the log of a node or program."""
+    if count := text.count("Traceback (most recent call last)"):
+        yield f"traceback: {name} has {count}"
+    # Lines are equal if they differ only in the fraction of the second.
+    lines = Counter(re.sub(r"(?<=\d\d:\d\d:\d\d)[.,]\d+", "", line) for line in text.splitlines())
+    for line, count in lines.items():
+        if count > MAX_EQUAL_LINES_PER_S and re.search(r"\d\d:\d\d:\d\d", line):
+            yield f"tight loop: {name} has {count} times {line[:200]!r}"

@@ -1,0 +1,24 @@
+"""Try the shop under conditions, and judge it."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+from raftd.errors import RaftdError
+from tests.shop.conditions import CONDITIONS
+
+
+def run_trial(shop, names, seconds, random):
+    """Hold the conditions for `seconds`, let the shop recover, and return all its problems."""
+    problems = []
+    try:
+        shop.open()
+        with ExitStack() as stack:
+            for name in sorted(names, key=list(CONDITIONS).index):
+                stack.enter_context(CONDITIONS[name](shop, random))
+            shop.run_for(seconds)
+        shop.open()
+        shop.drain()
+    except RaftdError as error:
+        problems = [f"stalled: {error}", *(f"stalled: job {job}" for job in shop.find_jobs())]
+    return [*problems, *shop.find_problems()]
