@@ -103,6 +103,11 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "timeout 60": Step(after="retry is_ready localhost:11303"),
         "raftd recover": Step(before="cd ..", replace={**_FILE, "--node 2": "--node 3"}),
+        "raftd scrub": Step(
+            before="""serve --config cluster.yaml --node 3; retry is_ready 10.0.0.3:11304
+                export RAFTD_TOKEN=$(<operator.token)""",
+            replace=_FILE,
+        ),
     },
     "docs/performance.md": {"raftd bench": _BENCHMARK},
     "docs/queues.md": {
@@ -119,7 +124,11 @@ STEPS: dict[str, dict[str, Step]] = {
         **dict.fromkeys(("raftd user list", "raftd token create operator", "URL="), _REGAIN),
         **dict.fromkeys(("raftd backup rescue", "mv data/1", "raftd restore rescue"), _REGAIN),
     },
-    "docs/testing.md": {"raftd sim --seed 42 --minimise": _FAILURE, "raftd sim --plan": _FAILURE},
+    "docs/testing.md": {
+        "raftd sim --seed 42 --minimise": _FAILURE,
+        "raftd sim --plan": _FAILURE,
+        "python -m tests.shop": Step(skip="it takes minutes, and mounts file systems"),
+    },
     "docs/tutorial.md": {
         # The plugins of raftd's own test suite would only slow pytest down.
         "pytest": Step(
