@@ -14,6 +14,7 @@ from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.sim.checks.records import require
 from raftd.sim.clients.users import NODE_LOGIN
+from raftd.sim.environment.process import Process
 from raftd.sim.faults.bodies import damage_file
 from raftd.sim.faults.fault import Fault
 from raftd.sim.simulation import Simulation
@@ -33,8 +34,7 @@ def check_full_disks(sim: Simulation, nodes: list[int]) -> None:
     """Fill the disks of some of the running `nodes`, and delete the jobs. Raises Violation."""
     random = Random(f"full disks {sim.options.seed}")
     small = random.sample(nodes, min(len(nodes), random.choice((1, 1, 1, 2, len(nodes)))))
-    stores = [sim.running[node].store for node in nodes]
-    queue_bytes = max(store.bodies.size_bytes + store.snapshots.state_bytes for store in stores)
+    queue_bytes = max(_measure_queue(sim.running[node]) for node in nodes)
     for node in small:
         sim.disks[node].limit_free_space(_ROOM_BYTES + 3 * queue_bytes)
     sim.run_for(_MEASURE_MS)
@@ -59,6 +59,13 @@ def check_full_disks(sim: Simulation, nodes: list[int]) -> None:
     )
     for node in small:
         sim.disks[node].remove_limit()
+
+
+def _measure_queue(process: Process) -> int:
+    """Return the space that the queue needs, also if its jobs are only in the log so far."""
+    store, jobs = process.store, process.node.machine.jobs.values()
+    stored_bytes = store.bodies.size_bytes + store.snapshots.state_bytes
+    return max(stored_bytes, sum(len(job.body) for job in jobs))
 
 
 def _fill(sim: Simulation, nodes: list[int], total_bytes: int, random: Random) -> None:
