@@ -332,9 +332,9 @@ def _replay(
                 variants.append(_withhold(command, reply, lost))
                 if any(withheld[node, token] for token in lost):
                     # The node's repetition takes the place of the client's command.
-                    first = next(found for found in reversed(commands) if found.session == key)
-                    commands.remove(first)
-                    repeated[key] = first.command
+                    # An earlier command of the entry can be equal to it.
+                    last = max(at for at, found in enumerate(commands) if found.session == key)
+                    repeated[key] = commands.pop(last).command
             replies_by_index[entry.index] += [
                 _ModelReply((node, session), _command_key(single), _key(single_reply))
                 for variant in variants
