@@ -239,6 +239,14 @@ def test_one_user_does_not_evict_the_outcomes_of_another(monkeypatch):
     assert queue.machine.tracking.endings.find(kept) == ("mail", "done")
 
 
+def test_replaced_value_has_an_event_that_ends_the_waits_for_its_id():
+    queue, ids = Tenants(), []
+    old = queue.perform(value("key")).first
+    queue.machine.on_job_event = lambda kind, job, session: ids.append(job.id)
+    new = queue.perform(value("key", b"new")).first
+    assert ids == [old, new] != [new, new]
+
+
 def test_values_have_one_owner_until_the_cluster_has_users():
     queue = Queue()
     queue.do(c.LogIn(1, Login("node", "node 1")), c.Perform(1, value("key")))

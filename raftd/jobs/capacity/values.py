@@ -62,6 +62,8 @@ def store(queue: Queue, session: SessionKey, put: Put, key: bytes, owner: str | 
     else:
         id = queue.last_id = queue.last_id + 1
         created_ms = queue.now_ms
+        if old is not None:  # this ends the waits for its id
+            queue.on_job_event(JobEventKind.REPLACED, old, session)
     if old is None:
         queue.total_jobs += 1
         tube.total_jobs += 1
