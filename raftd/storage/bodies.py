@@ -7,8 +7,8 @@ changes afterwards. Its number is random, so the file keeps its name when anothe
 Appended data need not be durable, because the log or an older file has the same bodies. A file is
 closed, and thereby durable, before a snapshot refers to it.
 
-A file that is damaged, short or missing stays in use, because each body has its own checksum. What
-cannot be read counts as zeros. An empty file beside it records the damage for the next process.
+A file that is damaged, short or missing stays in use, because each body has its own checksum. Bytes
+that cannot be read count as zeros. An empty marker file records the damage for the next process.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _MARK_SUFFIX = ".damaged"
 _VERIFY_BYTES = 1 << 20
 #: The unit in which a disk fails to read.
 _PAGE_BYTES = 4_096
-#: Errors that say nothing about the file, so that the read is repeated later.
+#: Errors that do not indicate damage. The read is repeated later.
 _TEMPORARY_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
     | {errno.EAGAIN, errno.EINTR, errno.EBUSY, errno.ETIMEDOUT}

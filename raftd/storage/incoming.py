@@ -7,8 +7,8 @@ skipped, so a transfer resumes after a restart, and after the leader has taken a
 A body file with a wrong checksum is requested once more. If it is wrong again, the leader's copy is
 damaged. The file is then kept and marked, because the cluster may need this node to commit.
 
-While the rest of the snapshot does not fit on the disk, chunks get no reply. The leader then sends
-no more data, and asks again after an election timeout.
+While the rest of the snapshot does not fit on the disk, chunks get no reply. The leader then stops
+sending data, and asks again after an election timeout.
 """
 
 from __future__ import annotations

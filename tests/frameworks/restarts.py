@@ -78,7 +78,7 @@ def restart_worker(name, count, directory, backlog=BACKLOG):
         )
         try:
             wait_for(should_stop, WAIT_S, "the progress of the worker")
-            time.sleep(random.uniform(0, 0.05))
+            time.sleep(random.uniform(0, 0.05))  # varies the moment of the signal
             worker.terminate()
             return worker.wait(WAIT_S)
         finally:

@@ -3,7 +3,7 @@
     python -m tests.shop --help
 
 The application is in `storefront.py` (producers), `handlers.py`, `tasks.py` and `plain_workers.py`.
-It uses only what the last release offers, so that it also runs with that version. `deployment.py`
-runs it on three nodes, `conditions.py` has the limits and faults, and `rules.py` judges it from
-the records in `records.py`, without knowledge of raftd's implementation.
+It must use only the API of the last release, for `--released`. `deployment.py` runs it on three
+nodes, `conditions.py` has the limits and faults, and `rules.py` judges it from the records in
+`records.py`, without knowledge of raftd's implementation.
 """

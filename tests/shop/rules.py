@@ -1,6 +1,6 @@
 """The rules by which the shop is judged. They use only its records and the logs.
 
-1. Every acknowledged order ends: its steps run, and its waiter is told the expected outcome.
+1. Every acknowledged order ends: its steps run, and its waiter receives the expected outcome.
 2. A step runs again only if it failed, its worker was killed or its reservation has ended.
 3. The steps of an ordered order run in sequence, and a cancelled step does not run.
 4. Nothing is retried in a tight loop, and no log has a traceback.
@@ -74,7 +74,7 @@ class Ledger:
             record["may_be_gone"] = self.allows_gone_results
 
     def _find_missing(self, name):
-        """Return what an order lacks to have ended."""
+        """Return the steps and replies that an order is still waiting for."""
         order = self.orders[name]
         if "placed" not in order:
             return [] if "not placed" in order else ["a reply to its put"]

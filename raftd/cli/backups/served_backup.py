@@ -61,7 +61,7 @@ class ServedBackup(RealFileSystem):
                     "the node cannot read one of its files: check its log, and run the command "
                     "again or use another node"
                 )
-            time.sleep(_RETRY_INTERVAL_S)
+            time.sleep(_RETRY_INTERVAL_S)  # the node does not signal the end of a read error
         self._read_s = time.monotonic()
         return data
 
@@ -87,7 +87,7 @@ class ServedBackup(RealFileSystem):
                 self._read_s = math.inf
 
     def read_job(self, id: int) -> bytes:
-        """Return the current body of a job from any member, or no bytes if there is none."""
+        """Return the current body of a job from any member, or b"" if no copy is intact."""
         self.keep_alive()
         job = self._cluster.request(BackupJobRequest(3, id), JobFound).job
         return job.body if job is not None else b""

@@ -167,7 +167,7 @@ class ResultStore:
     def wait(
         self, key: str, timeout: float | None, is_final: IsFinal = _any_value
     ) -> bytes | Ending | None:
-        """Return the final value or the ending as soon as there is one, or None after `timeout`."""
+        """Wait for the final value or the ending, and return it. Return None after `timeout`."""
         for _, value in self.watch([key], timeout, is_final):
             if isinstance(value, Ending) or is_final(value):
                 return value
@@ -265,7 +265,7 @@ class _Watch:
     def _put_signals(self, keys: list[str]) -> dict[str, UniquePutResult]:
         last_s = max(self._signal_s.get(key, -inf) for key in keys)
         if (pause_s := last_s + _MIN_SIGNAL_INTERVAL_S - monotonic()) > 0:
-            time.sleep(pause_s)
+            time.sleep(pause_s)  # limits the rate of signals for an unchanged value
         self._signal_s |= dict.fromkeys(keys, monotonic())
         calls = [_put(self._store._tube, _signal(key), b"", _SIGNAL_S) for key in keys]
         return dict(zip(keys, self._store._call_all(calls), strict=True))

@@ -5,7 +5,7 @@ As the free space shrinks, a node passes three limits:
 - Below the *reserved* space plus the next snapshot, disk space is *low*. The node reclaims space
   sooner, and the cluster rejects puts if this applies to too many nodes.
 - Below a quarter of the reserved space plus the next snapshot, a follower stores entries only if
-  the cluster depends on it (`raft/disk.py`), and a leader hands over.
+  the cluster depends on it (`raft/disk.py`), and a leader transfers leadership.
 - The last megabyte is left for the vote file and for a restart.
 
 The last two limits are lower on small disks. A node that keeps refusing data is *full*. It
@@ -43,7 +43,7 @@ class DiskSpaceMonitor:
         self._node = node
         self._on_note = on_note
         self._restart_bytes = self._transfer_bytes = 0
-        #: The space for the snapshot that is being written, or 0, and that for the log beside it.
+        #: The space for the snapshot that is being written, or 0, and the log's limit meanwhile.
         self._taken_bytes = self._max_log_bytes = 0
 
     def update(self, next_snapshot_bytes: int, includes_snapshot: bool) -> None:

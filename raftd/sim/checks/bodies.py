@@ -142,6 +142,7 @@ def _record_withheld_jobs(run: RunRecord, process: Process) -> None:
         channel.repeat_reserve = recorded_repeat  # type: ignore[method-assign]
         return channel
 
+    # Patch the instances, as in `watch_moves`.
     gateway.submit_own = recorded_submit  # type: ignore[method-assign]
     gateway.open_session = recorded_open  # type: ignore[method-assign]
 

@@ -62,7 +62,7 @@ def check_full_disks(sim: Simulation, nodes: list[int]) -> None:
 
 
 def _measure_queue(process: Process) -> int:
-    """Return the space that the queue needs, also if its jobs are only in the log so far."""
+    """Return the space that the queue needs, including jobs that are only in the log."""
     store, jobs = process.store, process.node.machine.jobs.values()
     stored_bytes = store.bodies.size_bytes + store.snapshots.state_bytes
     return max(stored_bytes, sum(len(job.body) for job in jobs))

@@ -1,4 +1,4 @@
-"""A node finds damage in a backlog that nobody reads."""
+"""A node finds damage in a backlog that no client reads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Full disks: a node stops storing entries in time, stays up, and catches up by itself."""
+"""Full disks: a node stops storing entries in time, stays up, and catches up automatically."""
 
 from __future__ import annotations
 
