@@ -18,6 +18,7 @@ import pytest
 
 from raftd.cli.testing.sim_runner import find_detecting_seed, run_seed
 from raftd.errors import CorruptionError
+from raftd.schema import operations
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim import mutants
 from raftd.sim.minimise import minimise
@@ -144,6 +145,12 @@ CAUGHT_BY = {
     ),
     "damaged job keeps the credit of its subscription": find_test(
         "tests/server/test_damaged_jobs.py", "test_subscription_keeps_its_credit"
+    ),
+    "refused worker keeps its job": find_test(
+        "tests/jobs/auth/test_users.py",
+        "test_a_reservation_expires_when_its_worker_is_refused",
+        operations.Delete,
+        ["work"],
     ),
     "new session mistaken for the old one": find_test(
         "tests/client/core/test_core.py", "test_new_session_is_recognized_by_its_number"

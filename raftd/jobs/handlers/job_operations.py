@@ -158,19 +158,41 @@ def touch(queue: Queue, session: AnySession, id: int, token: int) -> r.Touched |
     job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
-    if queue.level >= VERSION_0_3_LEVEL:
-        attempts.get_or_create(queue, job)  # until now, the deadline showed when the attempt began
     if id in queue.tracking.cancelled:
         attempts.notify_worker(queue, job, "cancelled")  # a reconnect can have lost the notice
-    before_ms, job.deadline_ms = job.deadline_ms, queue.now_ms + job.ttr_ms
-    if job.deadline_ms != before_ms:
+    _set_deadline(queue, job, queue.now_ms + job.ttr_ms)
+    queue.on_job_event(JobEventKind.TOUCHED, job, session.key)
+    return r.Touched()
+
+
+def expire_if_revoked(queue: Queue, session: AnySession, id: int, token: int) -> None:
+    """Let a reservation expire now if its session has lost the right to finish it.
+
+    A client forgets a job after a refusal, so the job would stay reserved for its whole time to
+    run, which is a day for the tasks of frameworks.
+    """
+    job = queue.jobs.get(id)
+    if (
+        queue.level >= VERSION_0_4_LEVEL
+        and job is not None
+        and job.state is JobState.RESERVED
+        and token in (0, job.token)
+        and session.holds(job)
+        and not permissions.has_right(queue, session, Right.WORK, job.tube)
+    ):
+        _set_deadline(queue, job, min(queue.now_ms, job.deadline_ms))
+
+
+def _set_deadline(queue: Queue, job: Job, deadline_ms: int) -> None:
+    if queue.level >= VERSION_0_3_LEVEL:
+        attempts.get_or_create(queue, job)  # until now, the deadline showed when the attempt began
+    before_ms, job.deadline_ms = job.deadline_ms, deadline_ms
+    if deadline_ms != before_ms:
         queue.timers.remove((before_ms, Kind.TTR, job.id))
-        queue.timers.add((job.deadline_ms, Kind.TTR, job.id))
+        queue.timers.add((deadline_ms, Kind.TTR, job.id))
         holder = queue.holder(job)
         if holder is not None:
             holder.job_touched(job, before_ms)
-    queue.on_job_event(JobEventKind.TOUCHED, job, session.key)
-    return r.Touched()
 
 
 # -- kicks --------------------------------------------------------------------------------------

@@ -83,6 +83,8 @@ def _for_each_job(change: Callable[..., r.Reply]) -> Transition:
             if type(reply) in (r.NotFound, r.NotAuthorized):
                 missed.append(held[0])
                 is_refused = is_refused or isinstance(reply, r.NotAuthorized)
+                if not isinstance(job, int):
+                    jobs.expire_if_revoked(queue, session, *job)
         if is_refused and len(missed) == len(operation.jobs) and type(operation) is not o.Touch:
             return r.NotAuthorized()
         return r.UnchangedJobs(missed)

@@ -15,6 +15,7 @@ _PUT, _RESERVE, _SUBSCRIBE, _DELETE, _KICK, _KICK_JOBS = 1, 2, 3, 6, 11, 12
 _PAUSE, _DECLARE, _UNDECLARE, _SET_POLICIES, _REPLAY = 13, 14, 15, 17, 18
 _SET_SCHEDULE, _PAUSE_SCHEDULE, _RUN_SCHEDULE, _CLEAR, _CANCEL_JOBS = 19, 20, 21, 22, 24
 _CLOSE_PARENTS, _DELETE_AND_PUT = 27, 28
+_EXPIRY_LEVEL = 9
 
 
 def check_operation(model: Model, key: Key, operation: list[Any]) -> Refusal:
@@ -63,6 +64,15 @@ def check_job(model: Model, key: Key, tag: int, id: int, token: int = 0) -> Refu
     if tag == _DELETE:
         return access.require_delete(model, key, id, token)
     return access.require_reservation(model, key, id, token)
+
+
+def expire_if_revoked(model: Model, key: Key, id: int, token: int) -> None:
+    """Let a reservation expire whose holder was refused an operation for lack of the right."""
+    job = model.find_reserved(key, id, token)
+    if not (model.users and model.level >= _EXPIRY_LEVEL and job and job["holder"] == key):
+        return
+    if not access.allows(model, key, "work", job["tube"]):
+        job["deadline"], job["has attempt"] = min(model.now_ms, job["deadline"]), True
 
 
 def check_command(model: Model, session: dict[str, Any], command: list[Any]) -> Refusal:

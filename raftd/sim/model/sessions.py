@@ -602,6 +602,9 @@ def _for_each_job(tag: int, change: Any) -> Any:
             for job, reply in zip(jobs, replies, strict=True)
             if reply in ([NOT_FOUND], [access.NOT_AUTHORIZED])
         ]
+        for job in jobs:
+            if len(job) > 1 and job[0] in unchanged:
+                rights.expire_if_revoked(model, key, *job)
         if [access.NOT_AUTHORIZED] in replies and len(unchanged) == len(jobs) and tag != TOUCH:
             return [access.NOT_AUTHORIZED]
         return [UNCHANGED_JOBS, unchanged]

@@ -8,7 +8,7 @@ from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth import users as access
 from raftd.jobs.auth.users import Access, User
-from raftd.jobs.handlers import schedules
+from raftd.jobs.handlers import job_operations, schedules
 from raftd.jobs.state import Queue
 from raftd.schema import users
 from raftd.schema.replies import AccessRefused
@@ -47,6 +47,13 @@ def _revoked_login_stays_cached(original: Any) -> Any:
 @mutant("expired token accepted", Access, "_find_principal")
 def _expired_token_accepted(original: Any) -> Any:
     return lambda self, login, now_ms: original(self, login, 0)
+
+
+@mutant(
+    "refused worker keeps its job", job_operations, "expire_if_revoked", detected_by_simulator=False
+)
+def _refused_worker_keeps_its_job(original: Any) -> Any:
+    return lambda *args: None
 
 
 @mutant("waiting worker keeps a revoked right", reservations, "deliver_job", seed=317)

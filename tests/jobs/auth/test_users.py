@@ -195,6 +195,21 @@ def test_a_subscription_without_permission_receives_no_job():
     ]
 
 
+@pytest.mark.parametrize("rights", [["work"], ["work", "read"]])
+@pytest.mark.parametrize("kind", [operations.Delete, operations.Touch, operations.Release])
+def test_a_reservation_expires_when_its_worker_is_refused(kind, rights):
+    queue = Secured()
+    ann = queue.user("ann", *((Right[name.upper()], "default") for name in rights))
+    queue.do(c.AttachAs(3, b"t" * 16, ann), c.AttachAs(4, b"u" * 16, queue.user("bob")))
+    queue.do(c.Put(ROOT, 1, 0, 86_400_000, b""))
+    queue.do(c.SessionRequest(3, 1, 1, [], operations.Reserve(["default"])))
+    queue.change(g.RemoveGrant("ann", Grant(Right.WORK, "default")))
+    for session, state in ((4, "reserved"), (3, "ready")):
+        queue.do(c.SessionRequest(session, 2, 2, [], kind([(1, 1)])))
+        queue.later(1)
+        assert queue.job(1)["state"] == state
+
+
 def test_a_client_session_belongs_to_its_creator():
     queue = Secured()
     ann, bob = queue.user("ann"), queue.user("bob")
