@@ -27,7 +27,7 @@ from dramatiq.middleware import TimeLimit
 from dramatiq.results import ResultBackend, ResultFailure, ResultMissing, Results, ResultTimeout
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 
-from raftd.client import Client, Job, TooLarge
+from raftd.client import Client, Job, NotAuthorized, TooLarge
 from raftd.client.brokers.attempts import (
     TaskAttempt,
     current_attempt,
@@ -270,6 +270,7 @@ class _Consumer(Consumer):
 
     def __init__(self, broker: RaftdBroker, queue: str, prefetch: int, timeout_s: float) -> None:
         self._logger = broker.logger
+        self._tube = queue
         self._timeout_s = timeout_s
         self._client = acquire_client(broker.url, self)
         self._jobs = self._client.jobs(
@@ -286,6 +287,10 @@ class _Consumer(Consumer):
                 return _Message(job)
             except TimeoutError:
                 return None
+            except NotAuthorized as error:  # Dramatiq logs one line, and retries after a pause
+                raise ConnectionClosed(
+                    f"cannot reserve jobs in tube {self._tube}: {error}"
+                ) from None
             except DecodeError as error:
                 self._logger.error("buried job %d: not a Dramatiq message", job.id)
                 job.bury(error)

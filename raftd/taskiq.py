@@ -30,7 +30,7 @@ from taskiq import (
 from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import ResultGetError
 
-from raftd.client import AsyncClient, AsyncJob, RaftdError, ResultGone
+from raftd.client import AsyncClient, AsyncJob, NotAuthorized, RaftdError, ResultGone
 from raftd.client.brokers.attempts import (
     TaskAttempt,
     current_attempt,
@@ -43,7 +43,7 @@ from raftd.client.brokers.attempts import (
 from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.links import Ending, ResultLinks, is_connected_to
 from raftd.client.brokers.store import AsyncResultStore
-from raftd.client.brokers.support import SILENCE_LIMIT_S, TASK_TTR_S, check_ttl
+from raftd.client.brokers.support import REFUSED_RETRY_S, SILENCE_LIMIT_S, TASK_TTR_S, check_ttl
 
 log = logging.getLogger("raftd.taskiq")
 
@@ -247,9 +247,15 @@ class RaftdBroker(AsyncBroker):
         if not any(isinstance(middleware, _Outcome) for middleware in self.middlewares):
             self.add_middlewares(_Outcome())  # after a task, Taskiq calls the last middleware first
         client = await self._clients.get()
-        async for job in client.jobs(self._tube, prefetch=self._prefetch, auto_start=False):
-            attempt = _Attempt(client, job)
-            yield _Message(data=job.body, ack=attempt.acknowledge, attempt=attempt)
+        while True:
+            try:
+                async for job in client.jobs(self._tube, prefetch=self._prefetch, auto_start=False):
+                    attempt = _Attempt(client, job)
+                    yield _Message(data=job.body, ack=attempt.acknowledge, attempt=attempt)
+                return
+            except NotAuthorized as error:  # Taskiq would restart the process, and abort its tasks
+                log.error("cannot reserve jobs in tube %s: %s", self._tube, error)
+            await asyncio.sleep(REFUSED_RETRY_S)
 
 
 class RaftdResultBackend(AsyncResultBackend):

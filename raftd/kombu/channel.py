@@ -10,6 +10,7 @@ from functools import partial
 from hashlib import blake2b
 from queue import Empty
 from secrets import token_hex
+from threading import Timer
 from typing import Any, NamedTuple
 
 from kombu.exceptions import ChannelError
@@ -31,6 +32,7 @@ from raftd.client.brokers.attempts import persist, publish
 from raftd.client.brokers.bounded import bound_outside_worker
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
+    REFUSED_RETRY_S,
     TASK_TTR_S,
     celery_worker_started,
     count_allowed_copies,
@@ -123,6 +125,7 @@ class Channel(virtual.Channel):
         self._consumed: set[str] = set()  # auto-delete queues that this channel has consumed
         self._exclusive: set[str] = set()  # queues that are deleted with the channel
         self._unfinished: dict[str, Job] = {}  # by delivery tag
+        self._is_refused = False  # whether the channel pauses after a refused subscription
 
     @property
     def _client(self) -> Client:
@@ -250,7 +253,7 @@ class Channel(virtual.Channel):
 
     def deliver_next(self) -> bool:
         """Deliver the next received message to its consumer. Return whether there was a message."""
-        if not self._active_queues:
+        if not self._active_queues or self._is_refused:
             return False
         if self._client.session != self._session:
             raise Unreachable("the cluster has ended the session and released its messages")
@@ -258,7 +261,7 @@ class Channel(virtual.Channel):
             if self._takes_turns and len(self._unfinished) >= self._prefetch:
                 return False
             self._jobs = self._subscribe()
-        while self._jobs is not None and (job := self._jobs.get_nowait()) is not None:
+        while self._jobs is not None and (job := self._take(self._jobs)) is not None:
             queue = self._subscribed[job.tube]
             if self._takes_turns:
                 self._end_subscription()
@@ -270,6 +273,25 @@ class Channel(virtual.Channel):
                 self.connection._deliver(message, queue)
                 return True
         return False
+
+    def _take(self, jobs: Jobs) -> Job | None:
+        """Return the next received job. A Celery worker survives a refusal, and asks again."""
+        try:
+            return jobs.get_nowait()
+        except NotAuthorized as error:
+            if not celery_worker_started.is_set():
+                raise
+            log.error("cannot reserve jobs in tube %s: %s", ", ".join(self._subscribed), error)
+        self._is_refused = True
+        self._end_subscription()
+        timer = Timer(REFUSED_RETRY_S, self._pause_ended)
+        timer.daemon = True
+        timer.start()
+        return None
+
+    def _pause_ended(self) -> None:
+        self._is_refused = False
+        self._transport.wake()
 
     def _receive(self, job: Job) -> dict[str, Any] | None:
         """Decode the message in a job. Bury the job if it is invalid."""

@@ -21,6 +21,8 @@ TASK_TTR_S = 86_400
 #: Seconds for which a worker may be stalled, for example by a task that holds the GIL. Nodes detect
 #: a dead worker by its closed socket or with TCP keepalive.
 SILENCE_LIMIT_S = TASK_TTR_S
+#: Seconds after which a worker that may not reserve jobs subscribes again.
+REFUSED_RETRY_S = 3.0
 #: Amount subtracted from the job priority for each level of message priority.
 _PRIORITY_STEP = 1_000
 #: Maximum number of connections or consumers per client. A client can have 16 subscriptions, and
