@@ -1,4 +1,4 @@
-"""Try the shop under single conditions, or under pairs such as `memory-limit+lost-node`."""
+"""Try the shop under single conditions, pairs such as `memory-limit+lost-node`, or a soak test."""
 
 from __future__ import annotations
 
@@ -9,16 +9,19 @@ import signal
 import sys
 import time
 from collections import defaultdict
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 from random import Random, randrange
 from tempfile import mkdtemp
 
+from raftd.bench.report import pyplot
 from tests.paths import ROOT
 from tests.released.versions import RELEASED, extract_source
 from tests.shop.conditions import CONDITIONS
 from tests.shop.deployment import Shop
-from tests.shop.trials import run_trial
+from tests.shop.soak import SETTINGS, Soak
+from tests.shop.trials import hold_conditions, run_trial
 
 #: Number of problems of each kind that are printed.
 SHOWN = 4
@@ -31,6 +34,8 @@ def parse_arguments():
     parser.add_argument("--seconds", type=float, default=5, help="duration of each condition")
     parser.add_argument("--seed", type=int, default=randrange(1 << 32))
     parser.add_argument("--released", action="store_true", help="try the last release instead")
+    parser.add_argument("--soak", type=float, metavar="MINUTES", help="run the soak test instead")
+    parser.add_argument("--plot", default="soak.svg", help="file for the plot of the soak test")
     arguments = parser.parse_args()
     arguments.trials = [trial.split("+") for trial in arguments.trials]
     if unknown := {name for trial in arguments.trials for name in trial} - CONDITIONS.keys():
@@ -40,17 +45,41 @@ def parse_arguments():
     return arguments
 
 
-def try_shop(names, arguments):
+def create_directory():
+    return Path(mkdtemp(prefix="raftd-shop-"))
+
+
+def try_conditions(names, arguments):
     """Run a trial with a new shop, and print the result. Return whether it passed."""
-    directory, started_s = Path(mkdtemp(prefix="raftd-shop-")), time.monotonic()
-    (directory / "released").mkdir()
-    released = extract_source(max(RELEASED), directory / "released")
-    node_source = released if arguments.released or "rolling-upgrade" in names else ROOT
-    with Shop(directory, node_source, released if arguments.released else ROOT) as shop:
-        problems = run_trial(shop, names, arguments.seconds, Random(f"{arguments.seed} {names}"))
+    directory, started_s = create_directory(), time.monotonic()
+    node_source = program_source = ROOT
+    if arguments.released or "rolling-upgrade" in names:
+        (directory / "released").mkdir()
+        node_source = extract_source(max(RELEASED), directory / "released")
+        program_source = node_source if arguments.released else ROOT
+    random = Random(f"{arguments.seed} {names}")
+    with Shop(directory, node_source, program_source) as shop:
+        problems = run_trial(shop, partial(hold_conditions, shop, names, arguments.seconds, random))
+    return report("+".join(names), shop, problems, started_s)
+
+
+def try_soak(arguments):
+    """Run the soak test, and print and plot the result. Return whether it passed."""
+    pyplot()  # fail now if it is missing
+    started_s = time.monotonic()
+    with Shop(create_directory(), **SETTINGS) as shop:
+        soak = Soak(shop, arguments.soak, Random(arguments.seed))
+        problems = [*run_trial(shop, soak.run), *soak.find_problems()]
+    soak.trends.plot(arguments.plot)
+    print(*soak.trends.describe(), f"the plot is in {arguments.plot}", sep="\n")
+    return report("soak", shop, problems, started_s)
+
+
+def report(name, shop, problems, started_s):
+    """Print the result of a trial, and delete its files if it passed. Return whether it did."""
     placed = sum("placed" in order for order in shop.ledger.orders.values())
     print(
-        f"{'+'.join(names)}: {len(problems)} problems; {placed} of {len(shop.ledger.orders)} "
+        f"{name}: {len(problems)} problems; {placed} of {len(shop.ledger.orders)} "
         f"orders placed in {time.monotonic() - started_s:.0f} s"
     )
     kinds = defaultdict(list)
@@ -59,9 +88,9 @@ def try_shop(names, arguments):
     for found in kinds.values():
         print(*(f"  {problem}" for problem in found[:SHOWN]), sep="\n")
     if problems:
-        print(f"  the records and logs are in {directory}")
+        print(f"  the records and logs are in {shop.directory}")
     else:
-        shutil.rmtree(directory)
+        shutil.rmtree(shop.directory)
     return not problems
 
 
@@ -71,8 +100,10 @@ def main():
     logging.getLogger("raftd.client").setLevel(logging.ERROR)  # outages are expected
     sys.stdout.reconfigure(line_buffering=True)
     print(f"seed {arguments.seed}")
+    if arguments.soak:
+        sys.exit(0 if try_soak(arguments) else "the soak test failed")
     trials = arguments.trials or [[name] for name in CONDITIONS]
-    failures = sum(not try_shop(list(names), arguments) for names in trials)
+    failures = sum(not try_conditions(list(names), arguments) for names in trials)
     sys.exit(f"{failures} of {len(trials)} trials failed" if failures else 0)
 
 

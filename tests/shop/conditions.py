@@ -20,6 +20,7 @@ from tests.shop.storefront import GONE
 
 #: Free space of a low disk. The threshold is at least 128 MiB.
 LOW_DISK_BYTES = 110 << 20
+BUSY_PACE_S = 0.1
 
 
 @contextmanager
@@ -129,11 +130,27 @@ def exhausted_quota(shop, random):
         shop.cluster.run_command("user", "quota", user, "--jobs", QUOTA)
 
 
-def revoked_right(shop, random):
-    user, right = random.choice([(STOREFRONT, "put"), (STOREFRONT, "read"), ("worker", "work")])
-    shop.cluster.run_command("revoke", user, right, "*")
+@contextmanager
+def _busy(shop):
+    """Orders rush in, so that the workers have jobs when the block runs."""
+    pace_s = shop.pace_s
+    shop.set_pace(min(pace_s, BUSY_PACE_S))
+    shop.run_for(1)
     yield
-    shop.cluster.run_command("grant", user, right, "*")
+    shop.set_pace(pace_s)
+
+
+def revoked_right(shop, random):
+    """The workers may not work, and the storefront may not put, or may not read."""
+    right, since_s = random.choice(["put", "read"]), time.time()
+    with _busy(shop):
+        shop.cluster.run_command("revoke", "worker", "work", "*")
+    shop.ledger.allows_gone_results |= right == "read"  # a hidden job is reported as not found
+    shop.cluster.run_command("revoke", STOREFRONT, right, "*")
+    yield
+    shop.cluster.run_command("grant", STOREFRONT, right, "*")
+    shop.cluster.run_command("grant", "worker", "work", "*")
+    record("revoked", "workers", shop.directory, since_s=since_s)
 
 
 def rolling_upgrade(shop, random):
@@ -179,7 +196,7 @@ def drained_node(shop, random):
 
 
 @contextmanager
-def _killed(shop, nodes):
+def killed(shop, nodes):
     for node in nodes:
         shop.cluster.kill(node)
     yield
@@ -188,34 +205,32 @@ def _killed(shop, nodes):
 
 
 def lost_node(shop, random):
-    with _killed(shop, [shop.cluster.leader()]):
+    with killed(shop, [shop.cluster.leader()]):
         yield
     shop.cluster.wait_for_followers()
 
 
 def lost_quorum(shop, random):
     running = sorted(shop.cluster.running)
-    with _killed(shop, random.sample(running, len(running) - 1)):
+    with killed(shop, random.sample(running, len(running) - 1)):
         yield
     shop.cluster.wait_for_followers()
 
 
 def terminated_workers(shop, random):
     """Busy workers receive SIGTERM, and are restarted when they have exited."""
-    shop.set_pace(0.1)
-    shop.run_for(1)
-    processes = [shop.programs[name] for name in WORKERS]
-    for process in processes:
-        process.terminate()
+    with _busy(shop):
+        processes = [shop.programs[name] for name in WORKERS]
+        for process in processes:
+            process.terminate()
     yield
     shop.wait_for_exit(processes)
 
 
 def killed_workers(shop, random):
-    shop.set_pace(0.1)
-    shop.run_for(1)
-    for name in WORKERS:
-        shop.kill(name)
+    with _busy(shop):
+        for name in WORKERS:
+            shop.kill(name)
     shop.start(*WORKERS)
     yield
 

@@ -32,7 +32,7 @@ APP = "tests.shop.tasks:app"
 WORKERS = {
     "native": "-m raftd work --threads 6 "
     + " ".join(f"{tube}={handlers.__name__}:{name}" for tube, name in handlers.TUBES.items()),
-    "celery": f"-m celery -A {APP} worker --concurrency 2",
+    "celery": f"-m celery -A {APP} worker --concurrency 2 --hostname {{name}}@shop",
     "dramatiq": f"-m dramatiq {APP} --processes 1 --threads 2",
     "taskiq": f"-m taskiq worker {APP} --workers 1 --shutdown-timeout 60",
     "django": "-m django raftd_worker --settings tests.shop.django_settings --threads 2",
@@ -62,8 +62,8 @@ TIMEOUT_S = 90
 class ShopCluster(SecureCluster):
     """Nodes with a small file system each, which run the version of raftd in `source`."""
 
-    def __init__(self, directory, source):
-        super().__init__(directory, 3, max_memory_bytes=MAX_MEMORY_BYTES)
+    def __init__(self, directory, source, **settings):
+        super().__init__(directory, 3, **{"max_memory_bytes": MAX_MEMORY_BYTES, **settings})
         self.source = source
         for user in USERS:
             save(self.files, user, new_client(self.authority, CLUSTER, user, 30))
@@ -102,10 +102,10 @@ class ShopCluster(SecureCluster):
 class Shop(ExitStack):
     """The running shop. The sources are directories with the package `raftd`."""
 
-    def __init__(self, directory, node_source=ROOT, program_source=ROOT):
+    def __init__(self, directory, node_source=ROOT, program_source=ROOT, **settings):
         super().__init__()
         self.directory = directory
-        self.cluster = ShopCluster(directory, node_source)
+        self.cluster = ShopCluster(directory, node_source, **settings)
         self.ledger = Ledger()
         self.programs = {}
         self.pace_s = None
@@ -113,7 +113,6 @@ class Shop(ExitStack):
         self.destroyed_ids = set()
         self._program_source = program_source
         self._records = RecordReader(directory)
-        self._stopped = set()
 
     def __enter__(self):
         try:
@@ -151,20 +150,23 @@ class Shop(ExitStack):
         cluster.run_command("schedule", "add", "report", "reports", "report", "--every", 1)
 
     def start(self, *names):
+        """Start programs. Further workers of a kind have names such as `celery-visitor`."""
         ports = {
             protocol: [self.cluster.address(node, listener)[1] for node in self.cluster.nodes]
             for protocol, listener in (("http", "http"), ("beanstalkd", "line"))
         }
         for name in names:
+            kind = name.partition("-")[0]
             environment = os.environ | {
                 "PYTHONPATH": os.pathsep.join(map(str, (self._program_source, ROOT))),
-                "RAFTD_URL": self.cluster.url(certificate="worker" if name in WORKERS else name),
+                "RAFTD_URL": self.cluster.url(certificate="worker" if kind in WORKERS else name),
                 "SHOP_PORTS": json.dumps(ports),
                 "SHOP_WORKER": name,
             }
+            arguments = WORKERS.get(kind, "-m tests.shop.storefront").format(name=name).split()
             with (self.directory / f"{name}.log").open("ab") as log:
                 self.programs[name] = subprocess.Popen(
-                    [sys.executable, *WORKERS.get(name, "-m tests.shop.storefront").split()],
+                    [sys.executable, *arguments],
                     cwd=self.directory,
                     env=environment,
                     stdin=subprocess.DEVNULL,

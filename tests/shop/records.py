@@ -10,6 +10,7 @@
 | `done`, `failed` | step | the run has ended; it fails only on purpose or because a put failed |
 | `lost` | step | the worker has noticed that its reservation has ended |
 | `killed` | worker | it has received SIGKILL |
+| `revoked` | workers | from `since_s` until now, they have lost each reservation that they used |
 | `given up` | order | a condition has destroyed `steps`; the waiter now expects `outcomes` |
 """
 

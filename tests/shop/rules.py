@@ -1,7 +1,8 @@
 """The rules by which the shop is judged. They use only its records and the logs.
 
 1. Every acknowledged order ends: its steps run, and its waiter receives the expected outcome.
-2. A step runs again only if it failed, its worker was killed or its reservation has ended.
+2. A step runs again only if it failed, its worker was killed or its reservation has ended, or if
+   the step that publishes it has run again.
 3. The steps of an ordered order run in sequence, and a cancelled step does not run.
 4. Nothing is retried in a tight loop, and no log has a traceback.
 """
@@ -20,6 +21,8 @@ MAX_RUNS_PER_S = 5
 MAX_EQUAL_LINES_PER_S = 20
 #: Seconds after which a worker must have noticed that a reservation had ended.
 NOTICE_S = 30
+#: The steps of the frameworks' workflows that another step publishes, separately from its own end.
+PUBLISHERS = {"2": "1"}
 
 
 @dataclass
@@ -47,6 +50,7 @@ class Ledger:
         #: Whether results may be missing, as they may after the memory limit was reached.
         self.allows_gone_results = False
         self._kills_s = defaultdict(list)
+        self._revocations = []
 
     def add(self, records):
         for record in records:
@@ -57,6 +61,8 @@ class Ledger:
                 getattr(self.steps[subject], f"{event}_s").append(time_s)
             elif event == "killed":
                 self._kills_s[subject].append(time_s)
+            elif event == "revoked":
+                self._revocations.append((record["since_s"], time_s))
             else:
                 self._add_to_order(event, subject, record)
         self.open_orders = {name for name in self.open_orders if self._find_missing(name)}
@@ -111,15 +117,25 @@ class Ledger:
                 yield f"order: {name}/{second} started before {first} was done"
 
     def _check_runs(self, name, step):
-        for earlier, later in pairwise(step.runs):
-            start_s, end_s = earlier["time_s"], later["time_s"]
-            causes_s = step.failed_s + self._kills_s[earlier["worker"]]
-            is_lost = any(start_s <= lost_s <= end_s + NOTICE_S for lost_s in step.lost_s)
-            if not is_lost and not any(start_s <= cause_s <= end_s for cause_s in causes_s):
-                yield f"repeated: {name} ran again after {end_s - start_s:.1f} s"
+        order, _, own = name.partition("/")
+        publisher = self.steps.get(f"{order}/{PUBLISHERS.get(own)}")
+        copies = len(publisher.runs) if publisher else 1
+        repeats = [pair for pair in pairwise(step.runs) if not self._has_cause(step, *pair)]
+        for earlier, later in repeats[copies - 1 :]:
+            yield f"repeated: {name} ran again after {later['time_s'] - earlier['time_s']:.1f} s"
         times_s = [run["time_s"] for run in step.runs]
         if any(b - a < 1 for a, b in zip(times_s, times_s[MAX_RUNS_PER_S:], strict=False)):
             yield f"tight loop: {name} ran {len(times_s)} times"
+
+    def _has_cause(self, step, earlier, later):
+        """Return whether the records show why a step has run again."""
+        start_s, end_s = earlier["time_s"], later["time_s"]
+        causes_s = step.failed_s + self._kills_s[earlier["worker"]]
+        return (
+            any(start_s <= cause_s <= end_s for cause_s in causes_s)
+            or any(start_s <= lost_s <= end_s + NOTICE_S for lost_s in step.lost_s)
+            or any(start_s <= to_s and from_s <= end_s for from_s, to_s in self._revocations)
+        )
 
 
 def check_log(name, text):

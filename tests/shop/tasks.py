@@ -67,5 +67,5 @@ def create_taskiq(url):
 
 CREATE = {"celery": create_celery, "dramatiq": create_dramatiq, "taskiq": create_taskiq}
 
-if create := CREATE.get(os.environ.get("SHOP_WORKER", "")):
+if create := CREATE.get(os.environ.get("SHOP_WORKER", "").partition("-")[0]):
     app = create(os.environ["RAFTD_URL"])

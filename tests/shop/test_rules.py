@@ -14,6 +14,7 @@ DETAILS = {
     "placed": PLACED,
     "refused": {"event": "not placed", "error": "TubeFull()"},
     "started": {"worker": "w"},
+    "revoked": {"since_s": 0},
     "told": {"outcome": "done"},
     "told-dead": {"event": "told", "outcome": "dead"},
     "told-gone": {"event": "told", "outcome": GONE},
@@ -52,11 +53,18 @@ def judge(history, interval_s=1.0, allows_gone_results=False):
         (f"{BEGIN}, killed w, started o/a, {END}, told o", []),
         (f"{BEGIN}, killed other, started o/a, {END}, told o", ["repeated"]),
         (f"killed w, {BEGIN}, started o/a, {END}, told o", ["repeated"]),
+        (f"{BEGIN}, done o/a, revoked w, started o/a, {END}, told o", []),
+        (f"revoked w, {BEGIN}, started o/a, {END}, told o", ["repeated"]),
         (f"{BEGIN}, started o/a, lost o/a, {END}, told o", []),
     ],
 )
 def test_records_are_judged(history, problems):
     assert judge(history) == problems
+
+
+@pytest.mark.parametrize(("runs", "problems"), [(2, []), (3, ["repeated"])])
+def test_repeated_step_may_publish_its_successor_again(runs, problems):
+    assert judge("started o/1, killed w, started o/1" + ", started o/2" * runs) == problems
 
 
 def test_result_may_be_gone_after_the_memory_limit():

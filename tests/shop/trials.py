@@ -8,15 +8,19 @@ from raftd.errors import RaftdError
 from tests.shop.conditions import CONDITIONS
 
 
-def run_trial(shop, names, seconds, random):
-    """Hold the conditions for `seconds`, let the shop recover, and return all its problems."""
+def hold_conditions(shop, names, seconds, random):
+    with ExitStack() as stack:
+        for name in sorted(names, key=list(CONDITIONS).index):
+            stack.enter_context(CONDITIONS[name](shop, random))
+        shop.run_for(seconds)
+
+
+def run_trial(shop, disturb):
+    """Open the shop, call `disturb`, let the shop recover, and return all its problems."""
     problems = []
     try:
         shop.open()
-        with ExitStack() as stack:
-            for name in sorted(names, key=list(CONDITIONS).index):
-                stack.enter_context(CONDITIONS[name](shop, random))
-            shop.run_for(seconds)
+        disturb()
         shop.open()
         shop.drain()
     except RaftdError as error:

@@ -1,0 +1,37 @@
+"""The soak test tells growth from a warm-up, from noise and from the cycle of snapshots."""
+
+from __future__ import annotations
+
+import os
+import threading
+
+import pytest
+
+from tests.shop.soak import measure_session
+from tests.shop.trends import Trends
+
+
+@pytest.mark.parametrize(
+    ("quantity", "value_at", "is_flat"),
+    [
+        ("memory", lambda minute: 50 + min(minute, 14), True),
+        ("memory", lambda minute: 90 if minute % 10 == 0 else 50, True),
+        ("memory", lambda minute: 50 + minute / 10, False),
+        ("descriptors", lambda minute: 20 + minute // 10, False),
+        ("disk", lambda minute: 10 + minute % 7, True),
+        ("disk", lambda minute: 10 + minute % 7 + minute / 5, False),
+        ("put", lambda minute: 5 + minute**2 / 100, False),
+    ],
+)
+def test_growth_is_found(quantity, value_at, is_flat):
+    trends = Trends(3_600)
+    for minute in range(60):
+        trends.add(quantity, "node 1", 60 * minute, value_at(minute))
+    assert (not list(trends.find_growth())) == is_flat
+
+
+def test_session_includes_this_process():
+    found = measure_session(os.getsid(0))
+    assert found["threads"] >= threading.active_count()
+    assert found["memory"] > 10
+    assert found["descriptors"] >= 3
