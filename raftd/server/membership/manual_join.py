@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from raftd.client.url import HostPort
 from raftd.common.addresses import format_address, is_loopback, parse_ip
 from raftd.config import Config, NodeAddress, TlsMode
 from raftd.errors import ConfigError, RaftdError
+from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.vote import Identity, VoteFile
@@ -30,6 +32,16 @@ _T = TypeVar("_T")
 
 _TIMEOUT_S = 15.0
 _CHECK_TIMEOUT_S = 2.0
+_RETRY_S = 0.2
+#: The refusals that end by themselves, for example while another node joins.
+_TEMPORARY = {
+    AdminOutcome.BUSY,
+    AdminOutcome.NO_LEADER,
+    AdminOutcome.NOT_LEADER,
+    AdminOutcome.LEADER_NOT_READY,
+    AdminOutcome.CHANGE_IN_PROGRESS,
+    AdminOutcome.TRANSFER_IN_PROGRESS,
+}
 
 
 class Joined(NamedTuple):
@@ -155,9 +167,11 @@ def _check_port(host: str, port: int) -> None:
 
 
 def _request(connection: AdminConnection, request: Request, reply_type: type[_T]) -> _T:
-    reply = connection.send_request(request).reply
-    if isinstance(reply, Failed):
-        raise ConfigError(reply.text)
+    until_s = time.monotonic() + _TIMEOUT_S
+    while isinstance(reply := connection.send_request(request).reply, Failed):
+        if reply.outcome not in _TEMPORARY or time.monotonic() >= until_s:
+            raise ConfigError(reply.text)
+        time.sleep(_RETRY_S)
     if not isinstance(reply, reply_type):
         raise ConfigError(f"expected a {reply_type.__name__} reply, got {type(reply).__name__}")
     return reply

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import socket
+from types import SimpleNamespace
 
 import pytest
 
 from raftd.config import check
 from raftd.errors import ConfigError
+from raftd.raft.admin_results import AdminOutcome
+from raftd.server.membership import manual_join
 from raftd.server.membership.manual_join import join
+from raftd.wire.client import Done, Failed
 
 
 def test_ports_are_checked_on_the_bind_address(tmp_path):
@@ -20,3 +24,20 @@ def test_ports_are_checked_on_the_bind_address(tmp_path):
         config = check({"cluster": "test", "data": str(tmp_path), "nodes": nodes})
         with pytest.raises(ConfigError, match=f"cannot listen on 127.0.0.1:{port}"):
             join(("127.0.0.1", port), config, 2, has_file=True)
+
+
+def request(*outcomes):
+    """Send a request to a node that refuses it with `outcomes`, and then accepts it."""
+    replies = iter([*(Failed(outcome, outcome.name) for outcome in outcomes), Done()])
+    connection = SimpleNamespace(send_request=lambda _: SimpleNamespace(reply=next(replies)))
+    return manual_join._request(connection, None, Done)
+
+
+def test_node_waits_while_another_node_joins(monkeypatch):
+    monkeypatch.setattr(manual_join, "_RETRY_S", 0)
+    assert request(AdminOutcome.NO_LEADER, AdminOutcome.CHANGE_IN_PROGRESS) == Done()
+    with pytest.raises(ConfigError, match="ID_USED_BEFORE"):
+        request(AdminOutcome.ID_USED_BEFORE)
+    monkeypatch.setattr(manual_join, "_TIMEOUT_S", 0)
+    with pytest.raises(ConfigError, match="CHANGE_IN_PROGRESS"):
+        request(AdminOutcome.CHANGE_IN_PROGRESS)
