@@ -28,12 +28,13 @@ from raftd.client import (
     Refused,
     Unreachable,
 )
-from raftd.client.brokers.attempts import persist, publish
+from raftd.client.brokers.attempts import current_attempt, persist, publish
 from raftd.client.brokers.bounded import bound_outside_worker
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
     REFUSED_RETRY_S,
     TASK_TTR_S,
+    celery_worker_created,
     celery_worker_started,
     count_allowed_copies,
     event_exchanges,
@@ -279,7 +280,7 @@ class Channel(virtual.Channel):
         try:
             return jobs.get_nowait()
         except NotAuthorized as error:
-            if not celery_worker_started.is_set():
+            if not celery_worker_created.is_set() or current_attempt.get() is not None:
                 raise
             log.error("cannot reserve jobs in tube %s: %s", ", ".join(self._subscribed), error)
         self._is_refused = True

@@ -25,9 +25,9 @@ def refuse_first_subscription(monkeypatch):
 
 def test_celery(node_url, monkeypatch, caplog):
     kombu = pytest.importorskip("kombu", reason="requires Celery: pip install 'raftd[celery]'")
-    monkeypatch.setattr("raftd.kombu.channel.celery_worker_started", started := threading.Event())
+    monkeypatch.setattr("raftd.kombu.channel.celery_worker_created", created := threading.Event())
     monkeypatch.setattr("raftd.kombu.channel.REFUSED_RETRY_S", 0.01)
-    started.set()
+    created.set()
     with kombu.Connection(node_url) as connection, connection.SimpleQueue("refused") as queue:
         queue.put("task")
         assert queue.get(timeout=WAIT_S).payload == "task"
