@@ -143,6 +143,9 @@ MAX_TRACEBACK_LENGTH = 4_096
 MAX_FAILED_ATTEMPTS = 5
 MAX_FAILED_ATTEMPT_LENGTH = 200
 
+#: Number of hexadecimal digits in the id of a kind of error.
+ERROR_KIND_LENGTH = 12
+
 #: Maximum number of headers of a job, length of a name, and total length of all names and values,
 #: in characters. Headers stay in memory.
 MAX_HEADERS = 32

@@ -33,6 +33,7 @@ from raftd.schema.commands import Settings
 from raftd.server.auth.authentication import Authentication
 from raftd.server.context import ServerContext
 from raftd.server.health import find_unready_reason
+from raftd.server.history_service import HistoryService
 from raftd.server.line import LineServerFactory
 from raftd.server.membership.member import MemberService
 from raftd.server.native.protocol import ClientServerFactory
@@ -173,6 +174,8 @@ class RaftdService(service.MultiService):
         node = self._make_node(opened)
         self.node = self._peers.node = self._lines.node = self._clients.node = node
         self._web.attach(node)
+        history = HistoryService(node, self._reactor, DiskThread(self._reactor, "raftd-history"))
+        history.setServiceParent(self)
         self._log.info("{line}", line=self._startup_message())
         self._log.info(
             "the memory limit of the queue is {size} MiB, {source}",

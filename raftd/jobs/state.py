@@ -54,6 +54,13 @@ def ignore_job_event(
     pass
 
 
+class MeasurementListener:
+    """The receiver of measurements that job events do not contain. This class ignores them."""
+
+    def job_moved(self, source: Tube, target: Tube) -> None:
+        pass
+
+
 class Clients:
     """Replicated state of all client sessions."""
 
@@ -136,8 +143,9 @@ class Queue:
         self.workflows = Workflows()
         self.schedules = Schedules()
         self.access = Access()
-        #: Listener for job events. Not part of the state.
+        #: Listeners for job events and measurements. Not part of the state.
         self.on_job_event: JobListener = ignore_job_event
+        self.observer = MeasurementListener()
         #: Feature level of the cluster. 0 until all nodes have been connected at the same time.
         self.level = 0
         self.jobs: IdTable[Job] = IdTable()

@@ -61,7 +61,8 @@ class Replica:
             effects = machine.apply(entry.index, entry.time_ms, data)
             check_level(machine.level, node.config.level)
             if not is_own:
-                node.job_events.outcomes.pending.clear()  # old entries would inflate the rates
+                # Old entries would inflate the rates.
+                node.job_events.observer.outcomes.pending.clear()
             affected |= effects.notified_nodes
             for owner, session_number, reply in effects.replies:
                 if owner != number:

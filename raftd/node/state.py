@@ -17,6 +17,7 @@ from raftd.node.config import NodeConfig
 from raftd.node.gateway.batches import Gateway
 from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.gateway.session_channel import OnReply, SessionChannel
+from raftd.node.monitoring.history import NodeHistory
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
@@ -72,6 +73,14 @@ class NodeState:
         )
         self.gateway.is_disk_space_low = self.machine.is_disk_space_low
         self.gateway.may_pass_limits = self._may_pass_limits
+        #: Time series of the queue and its tubes. They grow only if the owner takes samples.
+        self.history = NodeHistory(
+            lambda: self.machine,
+            self.job_events,
+            self.gateway.commit_s,
+            store.write_s,
+            self.raft.clock_ms,
+        )
 
     def _may_pass_limits(self, number: int, put: object) -> bool:
         """Return whether a put may be started work or kept data, which have allowances."""

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
+from raftd.schema.levels import Since
 from raftd.schema.operations import Headers
 
 #: The states that a search can select, or "" for all.
-SearchState = Literal["", "ready", "delayed", "reserved", "buried", "dead"]
+SearchState = Literal["", "ready", "delayed", "reserved", "buried", "dead", "failed"]
 
 
 class Search(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -20,6 +21,9 @@ class Search(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     `origin` selects the dead jobs that died in that tube. `group` must match exactly, and
     `parent` selects the children of that job that have not ended, or its dead children in a
     search for dead jobs.
+
+    The state "failed" (since feature level 9) is like "dead", but includes the buried jobs in
+    `tube`. `error_kind` is the id of the kind of the last error.
     """
 
     since = 8
@@ -32,3 +36,8 @@ class Search(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     origin: str = ""
     group: str = ""
     parent: int = 0
+    error_kind: Annotated[str, Since(9)] = ""
+
+    @property
+    def includes_dead_letters(self) -> bool:
+        return self.state in ("dead", "failed")

@@ -11,13 +11,11 @@ from raftd.common.addresses import format_address
 from raftd.common.clock import Clock
 from raftd.config import Config
 from raftd.errors import ConfigError
-from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, NodeHistory
 from raftd.node.node import Node
 from raftd.server.auth.authentication import Authentication
 from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.reporter import EventReporter
-from raftd.server.runtime.periodic import repeat
 from raftd.server.stats import own_status
 from raftd.web.auth.authenticate import RequestAuthenticator
 from raftd.web.auth.cookies import BrowserSessions
@@ -65,7 +63,6 @@ class WebApplication(service.MultiService):
         self._callers: RequestAuthenticator | None = None
         self._apis: tuple[Callable[[HttpRequest], Awaitable[bool]], ...] = ()
         self._handlers: tuple[Callable[[HttpRequest], bool], ...] = ()
-        self._is_sampling = False
 
     def attach(self, node: Node) -> None:
         """Create the handlers for `node`. Requests are rejected until this has been called."""
@@ -74,11 +71,7 @@ class WebApplication(service.MultiService):
         node.statuses.get_local_status = partial(
             own_status, node, context, self._http_address(node.config.node) or ""
         )
-        history = NodeHistory(
-            lambda: node.machine, node.job_events, node.gateway.commit_s, node.write_s
-        )
-        repeat(clock, SAMPLE_INTERVAL_S, self._sample, history).setServiceParent(self)
-        table = TubeTable(clock, history)
+        table = TubeTable(clock, node.history)
         sessions = BrowserSessions(clock, self._config.cluster, node.config.node)
         self._callers = RequestAuthenticator(node, clock, self.site.authentication, sessions)
         self._apis = (
@@ -93,21 +86,6 @@ class WebApplication(service.MultiService):
             Events(node, clock, self._reporter).handles,
             Summary(node, clock, table, self._reporter, self._http_address).handles,
         )
-
-    def _sample(self, history: NodeHistory) -> None:
-        """Sample the queue statistics over several reactor iterations, unless already sampling."""
-        if self._is_sampling:
-            return
-        self._is_sampling = True
-        slices = history.sample()
-
-        def run_next_slice() -> None:
-            for _ in slices:
-                self._clock.callLater(0, run_next_slice)
-                return
-            self._is_sampling = False
-
-        run_next_slice()
 
     async def _serve(self, call: HttpRequest) -> None:
         if self._callers is None:

@@ -155,7 +155,7 @@ class NodeCollector(Collector):
         text = "Stored results of tasks, which are not counted as delayed jobs."
         yield _gauge("raftd_stored_results", text, results)
         yield _gauge("raftd_idempotency_keys", "Stored idempotency keys.", len(machine.keys.used))
-        text = "Jobs put since the cluster was created."
+        text = "Jobs put since the cluster was created, including stored results of tasks."
         yield _counter("raftd_jobs_put", text, machine.total_jobs)
         text = "Reservations whose time to run has expired."
         yield _counter("raftd_job_timeouts", text, machine.job_timeouts)
@@ -193,15 +193,36 @@ class NodeCollector(Collector):
         yield _gauge("raftd_tube_oldest_ready_age_seconds", text, ages, "tube")
 
     def _outcomes(self) -> Iterable[Metric]:
-        outcomes = self._node.job_events.outcomes
-        outcomes.update(self._node.machine.now_ms)
-        for outcome, text in (
-            ("completed", "Jobs deleted while reserved."),
-            ("failed", "Reserved jobs that failed, were buried, timed out or lost their worker."),
+        node = self._node
+        outcomes = node.job_events.observer.outcomes
+        total, tubes = outcomes.read_total(), outcomes.read_tubes(node.machine.now_ms)
+        for name, count, text in (
+            ("added", "put", "New jobs, without stored results of tasks."),
+            ("completed", "completed", "Attempts that succeeded."),
+            (
+                "failed",
+                "failed",
+                "Attempts that failed, were buried, timed out or lost their worker.",
+            ),
         ):
-            yield _counter(f"raftd_jobs_{outcome}", text, getattr(outcomes.total, outcome))
-            by_tube = {name: getattr(counts, outcome) for name, counts in outcomes.tubes.items()}
-            yield _counter(f"raftd_tube_jobs_{outcome}", text, by_tube, "tube")
+            yield _counter(f"raftd_jobs_{name}", text, getattr(total, count))
+            by_tube = {tube: getattr(counts, count) for tube, counts in tubes.items()}
+            yield _counter(f"raftd_tube_jobs_{name}", text, by_tube, "tube")
+        recent = {tube: node.history.recent(tube) for tube in tubes}
+        shares = {tube: f.failed_share for tube, f in recent.items() if f.failed_share is not None}
+        text = "Share of failed attempts in the last five minutes."
+        yield _gauge("raftd_tube_failed_ratio", text, shares, "tube")
+        for name, text in (
+            ("wait", "Time from ready to reserved in the last five minutes."),
+            ("run", "Duration of attempts in the last five minutes."),
+        ):
+            times = {
+                (tube, quantile): seconds
+                for tube, figures in recent.items()
+                for quantile, field in (("0.5", f"{name}_p50_s"), ("0.95", f"{name}_p95_s"))
+                if (seconds := getattr(figures, field)) is not None
+            }
+            yield _gauge(f"raftd_tube_{name}_seconds", text, times, "tube", "quantile")
 
     def _age_s(self, job: Job | None) -> float:
         now_ms = self._node.raft.clock_ms() or self._node.machine.now_ms

@@ -14,6 +14,7 @@ import msgspec
 
 from raftd.limits import (
     DIGEST_BYTES,
+    ERROR_KIND_LENGTH,
     MAX_COPIED_BYTES,
     MAX_CREDIT,
     MAX_ERROR_LENGTH,
@@ -218,6 +219,7 @@ def find_search_problem(request: FindRequest) -> str:
         or _CHECKS["origin"]("origin", search.origin)
         or _max_length(MAX_FIND_LENGTH)("body", search.body)
         or _max_length(MAX_FIND_LENGTH)("error", search.error)
+        or _max_length(ERROR_KIND_LENGTH)("error_kind", search.error_kind)
         or _check_headers("headers", search.headers)
         or _CHECKS["group"]("group", search.group)
         or _check_range("after", request.after, _MAX_ID)

@@ -9,7 +9,6 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from raftd.config import Dashboard
-from raftd.node.monitoring.series import NodeHistory
 from raftd.node.node import Node
 from raftd.server.context import ServerContext
 from raftd.web.auth.cookies import BrowserSessions
@@ -27,11 +26,8 @@ def router_of(
     node: Node, clock: Any, context: ServerContext, sessions: BrowserSessions | None = None
 ) -> Router:
     """Return a router with all routes of `/v1` for this node."""
-    history = NodeHistory(
-        lambda: node.machine, node.job_events, node.gateway.commit_s, node.write_s
-    )
     own = sessions if sessions is not None else BrowserSessions(clock, "sim", node.config.node)
-    return v1(node, clock, context, TubeTable(clock, history), own, Dashboard.FULL)
+    return v1(node, clock, context, TubeTable(clock, node.history), own, Dashboard.FULL)
 
 
 def begin(call: FakeCall, handler: Any) -> None:

@@ -35,7 +35,7 @@ def test_outcomes_count_only_reserved_jobs_and_survive_tube_removal():
     queue.run(c.Delete(1, 2), c.Perform(1, o.Clear("mail", "buried")))
     queue.sample()
     assert "mail" not in queue.machine.tubes
-    counts = queue.events.outcomes.tubes["mail"]
+    counts = queue.events.observer.outcomes.tubes["mail"]
     assert (counts.completed, counts.failed) == (1, 3)
 
 

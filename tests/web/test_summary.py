@@ -11,7 +11,6 @@ import pytest
 from twisted.internet.task import Clock
 
 from raftd.common.passwords import hash_token
-from raftd.node.monitoring.series import NodeHistory
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import users as g
@@ -51,12 +50,7 @@ class Page:
     def __init__(self, cluster: SimCluster, node: int) -> None:
         self.cluster, self.node = cluster, cluster[node]
         clock: Any = cluster.processes[node].store._clock
-        self.history = NodeHistory(
-            lambda: self.node.machine,
-            self.node.job_events,
-            self.node.gateway.commit_s,
-            self.node.write_s,
-        )
+        self.history = self.node.history
         self.reporter = EventReporter(
             node, ServerContext(), lambda configuration: None, lambda: None
         )
@@ -256,12 +250,12 @@ def test_points_are_sent_after_each_new_sample():
     stream = page.open("/summary?contains=a&having=ready")
     cluster.run(50)
     (row,) = newest(stream)["tubes"]
-    assert (row["points"], row["tube"]["in_per_s"]) == ([[0, 0], [4, 0]], 0.8)
+    assert (row["points"], row["tube"]["in_per_s"]) == ([[1, 0], [4, 0]], 0.8)
     cluster.run(2_100)
     assert newest(stream)["tubes"][0]["points"] is None
     page.sample()
     cluster.run(2_100)
-    assert newest(stream)["tubes"][0]["points"] == [[0, 0], [4, 0], [0, 0]]
+    assert newest(stream)["tubes"][0]["points"] == [[1, 0], [4, 0], [0, 0]]
 
 
 def test_clients_that_watch_tube_only_while_waiting_count_as_workers():

@@ -189,6 +189,7 @@ def move_job(queue: Queue, job: Job, target: Tube) -> None:
     is_dead = record.dead_reason != ""
     _update_counts(job.tube, job, -1, is_dead)
     groups.move(queue, job, target)
+    queue.observer.job_moved(job.tube, target)
     job.tube = target
     _update_counts(target, job, 1, is_dead)
     target.total_jobs += 1

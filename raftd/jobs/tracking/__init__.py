@@ -4,5 +4,5 @@ Most jobs have no such data, so it is stored in separate tables, and adds nothin
 
 Read `tables.py` first. `attempts.py` applies time limits, cancellations and the history of failures
 to reservations, and `endings.py` remembers how recent jobs ended, for clients that wait for them.
-`search.py` finds jobs by their content.
+`search.py` finds jobs by their content, and `error_kinds.py` groups their errors.
 """

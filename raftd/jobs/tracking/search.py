@@ -10,11 +10,15 @@ from collections.abc import Container
 from contextlib import suppress
 from typing import NamedTuple
 
-from raftd.jobs.model import Job, StoredBody
+from raftd.jobs.model import Job, JobState, StoredBody
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking.error_kinds import classify, find_last_error
 from raftd.jobs.workflows import dependencies
 from raftd.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS
 from raftd.schema.search import Search
+
+#: The size with which the classification of an error counts toward `MAX_SEARCHED_BYTES`.
+_CLASSIFIED_BYTES = 16 << 10
 
 
 class SearchStep(NamedTuple):
@@ -34,7 +38,7 @@ def select_jobs(
     """
     is_hidden = search.origin != "" and search.origin not in readable
     tube = queue.tubes.get(search.tube)
-    if is_hidden or (search.state != "dead" and (tube is None or not tube.jobs)):
+    if is_hidden or (not search.includes_dead_letters and (tube is None or not tube.jobs)):
         return SearchStep([], after, is_done=True)
     ids = queue.jobs.ids_after(after, MAX_SEARCHED_JOBS)
     jobs: list[Job] = []
@@ -71,7 +75,7 @@ def _contains(whole: str, part: str) -> bool:
 def _has_died_in(queue: Queue, job: Job, search: Search, readable: Container[str]) -> bool:
     """Return whether a search for dead jobs includes `job`, which is in another tube."""
     return (
-        search.state == "dead"
+        search.includes_dead_letters
         and queue.policy_record(job).origin == search.tube
         and job.tube.name in readable
     )
@@ -84,14 +88,15 @@ def _has_state(queue: Queue, job: Job, search: Search) -> bool:
         return False
     if search.parent and _find_parent_id(queue, job, search) != search.parent:
         return False
-    if search.state == "dead":
-        return queue.policy_record(job).dead_reason != ""
+    if search.includes_dead_letters:
+        is_buried = search.state == "failed" and job.state is JobState.BURIED
+        return is_buried or queue.policy_record(job).dead_reason != ""
     return not search.state or search.state == job.state.name.lower()
 
 
 def _find_parent_id(queue: Queue, job: Job, search: Search) -> int | None:
     """Return the job's parent. Only a search for dead jobs includes children that have ended."""
-    if search.state == "dead" or search.origin:
+    if search.includes_dead_letters or search.origin:
         return dependencies.find_parent_id(queue, job)
     return queue.workflows.parent_ids.get(job.id)
 
@@ -99,11 +104,14 @@ def _find_parent_id(queue: Queue, job: Job, search: Search) -> int | None:
 def _count_text(queue: Queue, job: Job, search: Search) -> int:
     """Return an upper bound for the size of the error and headers that the search compares."""
     error_bytes = len(queue.clients.errors.get(job.id, "")) if search.error else 0
+    error_bytes += _CLASSIFIED_BYTES if search.error_kind else 0
     return error_bytes + (queue.tracking.find_details(job.id).size_bytes if search.headers else 0)
 
 
 def _has_texts(queue: Queue, job: Job, search: Search) -> bool:
     if search.error and not _contains(queue.clients.errors.get(job.id, ""), search.error):
+        return False
+    if search.error_kind and classify(*find_last_error(queue, job)).id != search.error_kind:
         return False
     if search.headers:
         headers = dict(queue.tracking.find_details(job.id).headers)

@@ -1,7 +1,12 @@
 """Observations of a node about itself, its peers and its jobs.
 
-This data is local and held in memory. It is not replicated, and it never affects the queue.
+This data is local and bounded. It is not replicated, and it never affects the queue.
 
-For jobs, read `job_events.py`, `job_counts.py` and then `series.py`. The other modules are
-independent: `catch_up.py`, `peer_status.py`, `member_events.py` and `settings_drift.py`.
+For jobs, read `job_events.py` first. It passes each event to `job_observer.py`, which records it in
+`job_counts.py`, `recent_errors.py` and `ended_jobs.py`. Every five seconds, `history.py` moves the
+counts into `series.py` for the whole queue, and into `tube_history.py` and `figures.py` for each
+tube.
+
+The other modules are independent: `catch_up.py`, `peer_status.py`, `member_events.py` and
+`settings_drift.py`.
 """

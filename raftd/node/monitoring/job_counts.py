@@ -1,4 +1,4 @@
-"""Counts of completed and failed jobs, for metrics.
+"""The changes of each tube since the last sample, and their totals for metrics.
 
 The counts are stored separately from the tubes, because a tube is removed whenever it is empty and
 unused.
@@ -7,56 +7,118 @@ unused.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
 from heapq import nlargest
+from operator import attrgetter
+
+from msgspec import Struct
+
+from raftd.node.monitoring.ended_jobs import EndedJob
 
 #: The maximum number of tubes in a metric. Each tube adds several lines to every scrape.
 MAX_METRIC_TUBES = 100
-#: A tube with no completed or failed jobs for this many milliseconds can be replaced in the metrics
-#: by an active tube.
+#: A tube without job events for this many milliseconds can be replaced in the metrics by an active
+#: tube.
 IDLE_TUBE_MS = 600_000
+
+
+class TubeChanges(Struct, gc=False):
+    """The events of a tube since the last sample.
+
+    `added` and `removed` include jobs that moved between tubes; `put` and `gone` do not. `waits`
+    and `runs` have a bucket number for each duration. `done` and `ended` are the last jobs that
+    have ended with and without success.
+    """
+
+    put: int = 0
+    gone: int = 0
+    moved_in: int = 0
+    moved_out: int = 0
+    taken: int = 0
+    timed_out: int = 0
+    completed: int = 0
+    failed: int = 0
+    died: int = 0
+    waits: bytearray = bytearray()
+    runs: bytearray = bytearray()
+    done: list[EndedJob] = []
+    ended: list[EndedJob] = []
+
+    @property
+    def added(self) -> int:
+        return self.put + self.moved_in
+
+    @property
+    def removed(self) -> int:
+        return self.gone + self.moved_out
+
+
+def sum_changes(changes: Iterable[TubeChanges], name: str) -> int:
+    return sum(map(attrgetter(name), changes))
 
 
 @dataclass(slots=True)
 class OutcomeCounts:
+    put: int = 0
     completed: int = 0
     failed: int = 0
     updated_ms: int = 0
 
-    def add(self, new: OutcomeCounts, now_ms: int) -> None:
-        self.completed += new.completed
-        self.failed += new.failed
-        self.updated_ms = now_ms
+    def plus(self, changes: list[TubeChanges], now_ms: int = 0) -> OutcomeCounts:
+        return OutcomeCounts(
+            self.put + sum_changes(changes, "put"),
+            self.completed + sum_changes(changes, "completed"),
+            self.failed + sum_changes(changes, "failed"),
+            now_ms,
+        )
 
 
 class Outcomes:
-    """Job outcome counts since startup, in total and for up to `MAX_METRIC_TUBES` tubes."""
+    """Job counts since startup, in total and for up to `MAX_METRIC_TUBES` tubes."""
 
     def __init__(self) -> None:
-        #: Outcomes since the last `update`, by tube. `JobEventBuffer` increments the counts.
-        self.pending: defaultdict[str, OutcomeCounts] = defaultdict(OutcomeCounts)
+        #: The changes since the last `update`, by tube. `JobObserver` records them.
+        self.pending: defaultdict[str, TubeChanges] = defaultdict(TubeChanges)
         self.total = OutcomeCounts()
         self.tubes: dict[str, OutcomeCounts] = {}
 
-    def update(self, now_ms: int) -> None:
-        """Add the pending outcomes to the counts. Call this regularly to bound memory usage.
+    def update(self, now_ms: int) -> dict[str, TubeChanges]:
+        """Add the pending changes to the counts, and return them. Call this for each sample."""
+        self.total, self.tubes = self.read_total(), self.read_tubes(now_ms)
+        changes, self.pending = self.pending, defaultdict(TubeChanges)
+        return changes
 
-        Active tubes are never replaced, because a rate needs an uninterrupted series. Any spare
-        capacity is used for the busiest untracked tubes.
+    def read_total(self) -> OutcomeCounts:
+        """Return the total counts, including the pending changes."""
+        return self.total.plus(list(self.pending.values()))
+
+    def read_tubes(self, now_ms: int) -> dict[str, OutcomeCounts]:
+        """Return the counts by tube, including the pending changes."""
+        self._select_tubes(now_ms)
+        return {
+            name: counts.plus([self.pending[name]], now_ms) if name in self.pending else counts
+            for name, counts in self.tubes.items()
+        }
+
+    def _select_tubes(self, now_ms: int) -> None:
+        """Use any spare capacity for the busiest untracked tubes.
+
+        Active tubes are never replaced, because a rate needs an uninterrupted series.
         """
         tubes, pending = self.tubes, self.pending
-        sizes = {name: new.completed + new.failed for name, new in pending.items()}
-        idle = [name for name in tubes.keys() - sizes if self._is_idle(name, now_ms)]
-        room = MAX_METRIC_TUBES - len(tubes) + len(idle)
-        for name in nlargest(room, sizes.keys() - tubes, key=sizes.__getitem__):
+        idle = [name for name in tubes if name not in pending and self._is_idle(name, now_ms)]
+        if not (room := MAX_METRIC_TUBES - len(tubes) + len(idle)):
+            return
+        sizes = {
+            name: size
+            for name, new in pending.items()
+            if (size := new.taken + new.completed + new.failed) and name not in tubes
+        }
+        for name in nlargest(room, sizes, key=sizes.__getitem__):
             if len(tubes) == MAX_METRIC_TUBES:
                 del tubes[idle.pop()]
-            tubes[name] = OutcomeCounts()
-        for name, new in pending.items():
-            self.total.add(new, now_ms)
-            if name in tubes:
-                tubes[name].add(new, now_ms)
-        pending.clear()
+            tubes[name] = OutcomeCounts(updated_ms=now_ms)
 
     def _is_idle(self, name: str, now_ms: int) -> bool:
         return now_ms - self.tubes[name].updated_ms >= IDLE_TUBE_MS

@@ -15,8 +15,9 @@ import msgspec
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import WAITING_MS, Job, JobEventKind, JobState, RunSessions, SessionKey
-from raftd.jobs.state import ignore_job_event
-from raftd.node.monitoring.job_counts import Outcomes
+from raftd.jobs.state import MeasurementListener, ignore_job_event
+from raftd.node.monitoring.job_observer import JobObserver
+from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 
 #: Number of job events that each node keeps (up to 12 MB).
 RECENT_EVENTS = 65_536
@@ -24,10 +25,7 @@ RECENT_EVENTS = 65_536
 EventId = tuple[int, int]
 _MAX_NUMBER = 1 << 62  # greater than the number of any event in an entry
 _DELAYED, _RESERVED, _DELETED = JobState.DELAYED, JobState.RESERVED, JobEventKind.DELETED
-#: Events that count as failures in the metrics.
-_FAILURES = frozenset(
-    {JobEventKind.FAILED, JobEventKind.BURIED, JobEventKind.TIMED_OUT, JobEventKind.REQUEUED}
-)
+_PUT, _RESERVED_EVENT = JobEventKind.PUT, JobEventKind.RESERVED
 
 
 class JobEvent(NamedTuple):
@@ -94,7 +92,7 @@ class JobEventBuffer:
         self.end = 0
         #: One-shot callback for the next event. It must re-register to be called again.
         self.on_next_event: Callable[[], None] | None = None
-        self.outcomes = Outcomes()
+        self.observer = JobObserver(machine)
         self._machine = machine
         self.follow(machine)
 
@@ -103,9 +101,10 @@ class JobEventBuffer:
 
         `machine` may be ahead of the previous state machine, so the events in between are unknown.
         """
-        self._machine.on_job_event = ignore_job_event
+        self._machine.on_job_event, self._machine.observer = ignore_job_event, MeasurementListener()
         self._machine = machine
-        machine.on_job_event = self._add
+        machine.on_job_event, machine.observer = self._add, self.observer
+        self.observer.follow(machine)
         self._begin = self.end
         self._last_unrecorded: EventId = (machine.applied_index, _MAX_NUMBER)
         self._entry = 0  # of the last event
@@ -118,14 +117,18 @@ class JobEventBuffer:
         entry, tube, deadline_ms = machine.applied_index, job.tube.name, 0
         if entry != self._entry:
             self._entry, self._number_offset = entry, 1 - end
-        if kind is _DELETED:
-            if state is _RESERVED:
-                self.outcomes.pending[tube].completed += 1
+        if kind is _PUT:
+            if not tube.startswith(RESULT_TUBE_PREFIX):
+                self.observer.outcomes.pending[tube].put += len(run) if run else 1
+        elif kind is _RESERVED_EVENT:
+            self.observer.job_reserved(job)
+        elif kind is _DELETED and state is _RESERVED:
+            self.observer.job_done(job)
         else:
-            if (state is _RESERVED or state is _DELAYED) and job.deadline_ms < WAITING_MS:
-                deadline_ms = job.deadline_ms
-            if kind in _FAILURES:
-                self.outcomes.pending[tube].failed += 1
+            self.observer.job_changed(kind, job)
+        has_deadline = kind is not _DELETED and (state is _RESERVED or state is _DELAYED)
+        if has_deadline and job.deadline_ms < WAITING_MS:
+            deadline_ms = job.deadline_ms
         number, id, now_ms = self._number_offset, job.id - end, machine.now_ms
         source = _Run(end, run) if run else session
         row = _Row(entry, number, now_ms, kind, id, tube, source, job.token, deadline_ms)
@@ -190,11 +193,6 @@ class JobEventBuffer:
     def after(self, event_id: EventId) -> int:
         """Return the position of the first available event after `event_id`."""
         return bisect_right(range(self.end), event_id, self.begin, key=lambda at: self[at].event_id)
-
-    def tubes(self, begin: int, end: int) -> Iterator[str]:
-        """Yield the tube name of each event whose position is in [`begin`, `end`)."""
-        ring = self._ring
-        return (ring[position % len(ring)].tube for position in range(begin, end))
 
     def job_ids(self, begin: int, end: int) -> Iterator[int]:
         """Yield the job id of each event whose position is in [`begin`, `end`)."""

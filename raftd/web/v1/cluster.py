@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from raftd.common.clock import Clock
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
-from raftd.node.monitoring.series import FIELDS, NodeHistory
 from raftd.node.node import Node
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import (
@@ -21,7 +19,6 @@ from raftd.raft.messages import (
 )
 from raftd.schema import commands as c
 from raftd.server.auth.permissions import check_operator
-from raftd.server.context import ServerContext
 from raftd.server.native.admin import describe_members, execute_audited
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
@@ -66,30 +63,6 @@ class Cluster(Struct):
     removed: list[int]
 
 
-class SeriesView(Struct):
-    """Measurements from this node, oldest first, with one value every `step_s` seconds (null if
-    unknown).
-
-    Rates per second: new jobs (`put`), reservations (`taken`), removed jobs (`gone`), expired
-    reservations (`timed_out`). The other series are job counts by state (without stored task
-    results), and commit and fsync latencies in seconds.
-    """
-
-    step_s: int
-    put: list[float | None]
-    taken: list[float | None]
-    gone: list[float | None]
-    timed_out: list[float | None]
-    ready: list[float | None]
-    blocked: list[float | None]
-    reserved: list[float | None]
-    delayed: list[float | None]
-    buried: list[float | None]
-    commit_p50_s: list[float | None]
-    commit_p99_s: list[float | None]
-    fsync_p99_s: list[float | None]
-
-
 def cluster_view(node: Node) -> Cluster:
     """Return the cluster as known to this node."""
     cluster = describe_members(node)
@@ -116,34 +89,13 @@ def cluster_view(node: Node) -> Cluster:
     )
 
 
-class _Span(s.Input):
-    """The time range: 15 minutes, 3 hours or 1 day."""
-
-    span: Literal["15m", "3h", "1d"] = "15m"
-
-
-_SPANS = ("15m", "3h", "1d")
-
-
 class ClusterApi(QueueApi):
     """Cluster endpoints."""
-
-    def __init__(
-        self, node: Node, clock: Clock, context: ServerContext, history: NodeHistory
-    ) -> None:
-        super().__init__(node, clock, context)
-        self._history = history
 
     @route("GET", "/v1/cluster")
     async def _show(self, request: RoutedRequest) -> Cluster:
         """Show the members and the leader."""
         return cluster_view(self._node)
-
-    @route("GET", "/v1/series", RequiredPermission.OVERVIEW, query=_Span)
-    async def _show_series(self, request: RoutedRequest) -> SeriesView:
-        """Show rates, counts and latencies over time."""
-        series = self._history.series[_SPANS.index(request.query.span)]
-        return SeriesView(series.step_s, **{name: series.points(name) for name in FIELDS})
 
     async def _administer(self, request: RoutedRequest, admin_request: AdminRequest) -> Cluster:
         """Record an admin request in the audit log, then execute it. Return the cluster."""

@@ -19,6 +19,7 @@ from raftd.web.http.routing import RequiredPermission, RoutedRequest, Router, co
 from raftd.web.topics import Topics
 from raftd.web.v1.backup import BackupApi
 from raftd.web.v1.cluster import ClusterApi
+from raftd.web.v1.history import HistoryApi
 from raftd.web.v1.jobs import JobApi
 from raftd.web.v1.policies import PolicyApi
 from raftd.web.v1.put import PutApi
@@ -83,7 +84,8 @@ def v1(
         WorkflowApi(node, clock, context),
         PolicyApi(node, clock, context),
         ScheduleApi(node, clock, context),
-        ClusterApi(node, clock, context, table.history),
+        ClusterApi(node, clock, context),
+        HistoryApi(node, clock, context),
         BackupApi(node, clock, context),
         UsersApi(node, clock, context),
         SessionApi(node, sessions, dashboard),

@@ -11,7 +11,13 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobState, StoredBody, Tube
-from raftd.limits import MAX_COUNTED_JOBS, MAX_FIND_LENGTH, MAX_FOUND_JOBS, MAX_SEARCHED_BYTES
+from raftd.limits import (
+    MAX_COUNTED_JOBS,
+    MAX_FIND_LENGTH,
+    MAX_FOUND_JOBS,
+    MAX_SEARCHED_BYTES,
+    MAX_SEARCHED_JOBS,
+)
 from raftd.schema.search import Search, SearchState
 from raftd.server.native.reads import describe_job
 from raftd.server.native.search import find_jobs
@@ -31,7 +37,10 @@ _Position = tuple[int, int]
 
 
 class _JobPage(s.Input):
-    state: Literal["ready", "reserved", "delayed", "buried"] = "ready"
+    state: Annotated[
+        Literal["ready", "reserved", "delayed", "buried", "retrying"],
+        Meta(description="`retrying`: the delayed jobs that wait for a retry."),
+    ] = "ready"
     after: Annotated[str, Meta(pattern=r"^([0-9]{1,20}\.[0-9]{1,20})?$(?!\n)")] = ""
     limit: s.PageSize = 100
     body_bytes: Annotated[
@@ -56,10 +65,15 @@ _Text = Annotated[str, Meta(max_length=MAX_FIND_LENGTH, description="A substring
 
 class _SearchQuery(s.Input):
     state: Annotated[
-        SearchState, Meta(description="`dead` includes the tube's dead letters in other tubes.")
+        SearchState,
+        Meta(
+            description="`dead` includes the tube's dead letters in other tubes. "
+            "`failed` also includes its buried jobs."
+        ),
     ] = ""
     body: _Text = ""
     error: _Text = ""
+    error_kind: s.ErrorKindId | UnsetType = UNSET
     header: list[
         Annotated[str, Meta(description="`NAME=VALUE`, in any case, or `NAME` for any value.")]
     ] = field(default_factory=list)
@@ -105,7 +119,8 @@ def _select_jobs(
 
     Jobs are in the order in which they will leave their state, except that groups take turns and
     can be blocked. Reserved jobs are sorted by id. They are not in a queue, so each call scans part
-    of the job table, and a page can be empty even if more pages follow.
+    of the job table, and a page can be empty even if more pages follow. The same applies to the
+    jobs that wait for a retry.
     """
     first, id = page.position
     end = None
@@ -116,6 +131,10 @@ def _select_jobs(
         has_all = id == 0 and len(found) == tube.reserved
         if len(ids) == MAX_COUNTED_JOBS and not has_all:
             end = 0, ids[-1]
+    elif page.state == "retrying":
+        delayed = list(islice(tube.delayed.from_item((first, id + 1)), MAX_SEARCHED_JOBS))
+        found = [(due_ms, id) for due_ms, id in delayed if machine.attempts(machine.jobs[id])]
+        end = delayed[-1] if len(delayed) == MAX_SEARCHED_JOBS else None
     else:
         found = list(islice(get_queue(tube, page.state).from_item((first, id + 1)), page.limit + 1))
     details_bytes = 0
@@ -165,7 +184,7 @@ class SearchApi(QueueApi):
             wanted = jobs if page.body_bytes else []
             return JobsFound(_describe_with_bodies(machine, wanted, now_ms, readable), 0, True)
 
-        scanned = MAX_COUNTED_JOBS if page.state == "reserved" else page.limit
+        scanned = MAX_COUNTED_JOBS if page.state in ("reserved", "retrying") else page.limit
         loaded: JobsFound = await self._read(request, query, lambda machine: scanned)
         infos = {info.id: info for info in loaded.jobs}
         listed.jobs = [
@@ -187,7 +206,7 @@ class SearchApi(QueueApi):
         headers = tuple(header.partition("=")[::2] for header in query.header)
         search = Search(
             *(request.parts["tube"], query.state, query.body, query.error, headers),
-            *(query.origin or "", query.group, query.parent or 0),
+            *(query.origin or "", query.group, query.parent or 0, query.error_kind or ""),
         )
         body_bytes = None if query.body_bytes is UNSET else query.body_bytes
         step = FindRequest(0, search, query.after, query.limit, body_bytes)

@@ -23,7 +23,8 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import PRI_AND_ID, Job, Tube
 from raftd.jobs.workflows.groups import is_blocked
 from raftd.limits import MIN_ENDLESS_PAUSE_MS
-from raftd.node.monitoring.series import NodeHistory
+from raftd.node.monitoring.figures import Figures
+from raftd.node.monitoring.history import NodeHistory
 from raftd.schema.tube_purposes import Purpose, find_purpose
 from raftd.web.http.routing import BadRequest
 from raftd.web.v1 import types as s
@@ -36,6 +37,8 @@ _MAX_SORT_SHARE = 0.01
 MAX_PRIORITIES_SCANNED = 32
 #: The number of tubes that are sorted in one reactor iteration (about 2 ms).
 TUBES_PER_SORT_RUN = 2_000
+#: The same for the values in `_FIGURE_VALUES`, which may have to be computed.
+_FIGURES_PER_SORT_RUN = 200
 
 Sort = Literal[
     "name",
@@ -50,6 +53,10 @@ Sort = Literal[
     "in",
     "out",
     "oldest",
+    "busy",
+    "failed",
+    "wait",
+    "run",
 ]
 Having = Literal["ready", "blocked", "reserved", "delayed", "buried", "dead", "waiting", "paused"]
 
@@ -58,9 +65,11 @@ _Cursor = Annotated[str, msgspec.Meta(max_length=250)]
 
 class TubePage(s.Input):
     """Sorting, filtering and pagination options for a list of tubes. `sort`: the order is
-    descending, except for `name`. `contains`: a substring of the name. `having`: only tubes that
-    have a job in this state, have a waiting client, or are paused. `purpose`: only tubes with
-    `jobs`, or those in which the framework brokers store `results` or `bindings`."""
+    descending, except for `name`. `busy` is the number of recent new jobs and attempts, `failed`
+    the share of failed attempts, and `wait` and `run` are 95th percentiles. `contains`: a substring
+    of the name. `having`: only tubes that have a job in this state, have a waiting client, or are
+    paused. `purpose`: only tubes with `jobs`, or those in which the framework brokers store
+    `results` or `bindings`."""
 
     sort: Sort = "name"
     contains: Annotated[str, msgspec.Meta(max_length=200)] = ""
@@ -94,6 +103,13 @@ TUBE_VALUES: dict[str, Callable[[Tube], float]] = {
     "waiting": lambda tube: len(tube.waiters),
     "bytes": lambda tube: tube.bytes,
 }
+#: The values by which tubes are sorted that come from their recent figures, or None without data.
+_FIGURE_VALUES: dict[str, Callable[[Figures], float | None]] = {
+    "busy": lambda figures: figures.added + figures.completed + figures.failed,
+    "failed": lambda figures: figures.failed_share,
+    "wait": lambda figures: figures.wait_p95_s,
+    "run": lambda figures: figures.run_p95_s,
+}
 
 
 class TubeTable:
@@ -126,7 +142,7 @@ class TubeTable:
         spent_s += time.monotonic() - began_s
         if run is not None:
             order.append(run)
-        if run is not None and len(run) == TUBES_PER_SORT_RUN:
+        if run is not None and len(run) == _count_tubes_per_run(sort):
             self._clock.callLater(0, self._sort_next, sort, runs, order, spent_s)
             return
         self._orders[sort] = (
@@ -140,7 +156,7 @@ class TubeTable:
         tubes = iter(list(machine.tubes.values()))
         while run := sorted(
             (-self._value(machine, tube, sort), tube.name)
-            for tube in islice(tubes, TUBES_PER_SORT_RUN)
+            for tube in islice(tubes, _count_tubes_per_run(sort))
         ):
             yield run
 
@@ -190,6 +206,9 @@ class TubeTable:
             case "oldest":
                 job = find_oldest_ready(machine, tube)
                 return machine.now_ms - job.created_ms if job is not None else -1.0
+        if sort in _FIGURE_VALUES:
+            value = _FIGURE_VALUES[sort](self.history.recent(tube.name))
+            return -1.0 if value is None else value
         return TUBE_VALUES[sort](tube)
 
     def view(self, machine: StateMachine, tube: Tube, now_ms: int) -> s.TubeView:
@@ -219,7 +238,12 @@ class TubeTable:
             *self.history.rates(tube.name),
             tube.blocked,
             count_groups(tube),
+            self.history.recent(tube.name),
         )
+
+
+def _count_tubes_per_run(sort: str) -> int:
+    return _FIGURES_PER_SORT_RUN if sort in _FIGURE_VALUES else TUBES_PER_SORT_RUN
 
 
 def count_groups(tube: Tube) -> int:

@@ -16,8 +16,9 @@ from msgspec.structs import asdict, replace
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, JobState
-from raftd.limits import MAX_GROUP_LENGTH, MAX_UNIQUE_KEY_LENGTH
+from raftd.limits import ERROR_KIND_LENGTH, MAX_GROUP_LENGTH, MAX_UNIQUE_KEY_LENGTH
 from raftd.node.monitoring import job_events
+from raftd.node.monitoring.figures import Figures
 from raftd.schema.policy import DeadReason
 from raftd.server.native.reads import describe_job
 from raftd.wire.client import JobInfo, WaitReason
@@ -66,6 +67,7 @@ TimeToLive = Annotated[
 GroupName = Annotated[
     str, Meta(max_length=MAX_GROUP_LENGTH, description="The name of a group, or empty for none.")
 ]
+ErrorKindId = Annotated[str, Meta(min_length=ERROR_KIND_LENGTH, max_length=ERROR_KIND_LENGTH)]
 UniqueKey = Annotated[str, Meta(min_length=1, max_length=MAX_UNIQUE_KEY_LENGTH)]
 #: Proxies and clients often give up after a minute.
 MAX_LONG_POLL_S = 55
@@ -218,7 +220,8 @@ class TubeView(Struct):
     without a policy. `dead`: jobs that a policy has declared dead. `oldest_s`: the age of the
     oldest ready job.
     `in_per_s`, `out_per_s`: new and removed jobs per second, measured by this node.
-    `is_pause_endless`: whether the tube is paused until it is resumed.
+    `is_pause_endless`: whether the tube is paused until it is resumed. `recent`: the activity in
+    the last four to five minutes.
     """
 
     name: str
@@ -243,6 +246,7 @@ class TubeView(Struct):
     out_per_s: float
     blocked: int
     groups: int
+    recent: Figures
 
 
 class JobEvent(Struct):

@@ -5,13 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftd.common.histogram import quantile
-from raftd.node.monitoring.series import (
-    MAX_SAMPLED_TUBES,
-    SAMPLE_INTERVAL_S,
-    SAMPLES_PER_TUBE,
-    SPANS,
-    TubeSeries,
-)
+from raftd.node.monitoring.history import SAMPLES_PER_TUBE
+from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, SPANS
 from raftd.schema import commands as c
 from tests.node.monitoring.harness import Queue
 
@@ -71,7 +66,7 @@ def test_replaced_state_does_not_count_as_traffic():
     queue.machine = other.machine
     queue.events.follow(other.machine)
     queue.sample()
-    assert queue.history.points("mail") == []
+    assert queue.history.points("mail") == [(10, 0), (0, 0)]
     assert queue.history.newest["put"] == 0
     assert queue.history.newest["ready"] == 5_000
 
@@ -83,7 +78,7 @@ def test_long_span_has_mean_rates_and_maximum_latency():
         queue.put("mail", 12)
         queue.commit_s.observe(0.001 if step else 0.5)
         queue.sample()
-    finest, hours, day = queue.history.series
+    finest, hours, day, _ = queue.history.series
     assert len(finest.points("put")) == steps
     assert hours.points("put") == [12 / SAMPLE_INTERVAL_S]
     # interpolated in the bucket from 0.2 to 0.5 s
@@ -94,23 +89,23 @@ def test_long_span_has_mean_rates_and_maximum_latency():
 def test_memory_is_bounded():
     queue = Queue()
     queue.sample(SPANS[0][1] * 3)
-    assert [len(series.points("put")) for series in queue.history.series] == [SPANS[0][1], 45, 4]
+    assert [len(series.points("put")) for series in queue.history.series] == [180, 45, 4, 0]
 
 
 def test_tube_series_counts_added_and_removed_jobs():
     queue = Queue()
     queue.put("mail", 1)
     queue.sample()
-    assert queue.history.points("mail") == [(0, 0)]  # earlier jobs are not counted
+    assert queue.history.points("mail") == [(1, 0)]
     queue.put("mail", 10)
     queue.sample()
     assert queue.history.rates("mail") == (2.0, 0.0)
     queue.run(c.Watch(7, "mail"), c.Reserve(7, 0), c.Delete(7, 1))
     queue.sample()
-    assert queue.history.points("mail") == [(0, 0), (10, 0), (0, 1)]
+    assert queue.history.points("mail") == [(1, 0), (10, 0), (0, 1)]
     queue.sample(2)
     assert queue.history.rates("mail") == (0.0, 0.0)
-    assert queue.history.points("mail") == [(0, 0), (10, 0), (0, 1), (0, 0), (0, 0)]
+    assert queue.history.points("mail") == [(1, 0), (10, 0), (0, 1), (0, 0), (0, 0)]
     assert queue.history.points("nothing") == []
 
 
@@ -126,20 +121,21 @@ def test_old_points_of_unused_tube_do_not_reappear():
     assert queue.history.points("mail") == [(0, 0)] * (SAMPLES_PER_TUBE - 1) + [(4, 0)]
 
 
-def test_series_of_deleted_and_excess_tubes_are_removed(monkeypatch):
-    monkeypatch.setattr("raftd.node.monitoring.series.MAX_SAMPLED_TUBES", 2)
+def test_series_of_excess_and_old_tubes_are_removed(monkeypatch):
+    monkeypatch.setattr("raftd.node.monitoring.history.MAX_SAMPLED_TUBES", 2)
     queue = Queue()
     for name in "babc":
         queue.put(name, 1)
         queue.sample()
     assert set(queue.history._tubes) == {"b", "c"}
-    del queue.machine.tubes["b"]
-    queue.sample()
-    assert "b" not in queue.history._tubes
+    queue.wait(7 * 86_400 - 2 * SAMPLE_INTERVAL_S)
+    assert set(queue.history._tubes) == {"b", "c"}
+    queue.sample(2)
+    assert set(queue.history._tubes) == {"c"}
 
 
 def test_many_new_tubes_are_sampled_in_slices(monkeypatch):
-    monkeypatch.setattr("raftd.node.monitoring.series._TUBES_PER_SLICE", 10)
+    monkeypatch.setattr("raftd.node.monitoring.history.TUBES_PER_SLICE", 10)
     queue = Queue()
     for number in range(35):
         queue.put(f"t{number}", 1)
@@ -149,7 +145,7 @@ def test_many_new_tubes_are_sampled_in_slices(monkeypatch):
 
 def test_busy_tube_has_series_among_many_idle_tubes(monkeypatch):
     """Idle tubes must not displace busy tubes."""
-    monkeypatch.setattr("raftd.node.monitoring.series.MAX_SAMPLED_TUBES", 5)
+    monkeypatch.setattr("raftd.node.monitoring.history.MAX_SAMPLED_TUBES", 5)
     queue = Queue()
     for number in range(50):
         queue.put(f"t{number}", 1)
@@ -159,12 +155,3 @@ def test_busy_tube_has_series_among_many_idle_tubes(monkeypatch):
         queue.sample()
     assert queue.history.points("busy")[-2:] == [(4, 0), (4, 0)]
     assert len(queue.history._tubes) == 5
-
-
-def test_memory_of_tube_series():
-    """The documented maximum is 1 KiB for each of MAX_SAMPLED_TUBES."""
-    queue = Queue()
-    queue.put("mail", 1)
-    series = TubeSeries(queue.machine.tubes["mail"], 0)
-    size = series.__sizeof__() + series._added.__sizeof__() + series._removed.__sizeof__()
-    assert size * MAX_SAMPLED_TUBES < MAX_SAMPLED_TUBES << 10

@@ -1,0 +1,405 @@
+"""The history of a node: the series of the whole queue and of each tube, for a week.
+
+The history is available without a monitoring system, and uses a bounded amount of memory. Time is
+counted in samples: a sample's number is its log time divided by `SAMPLE_INTERVAL_S`.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Generator, Iterator
+from itertools import takewhile
+from operator import attrgetter
+from typing import get_args
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftd.common.histogram import Histogram
+from raftd.jobs.machine import StateMachine
+from raftd.node.monitoring.ended_jobs import MAX_ENDED_JOBS, EndedJob
+from raftd.node.monitoring.figures import Figures, HistoryPoint, JobTally, combine, count_buckets
+from raftd.node.monitoring.job_counts import TubeChanges, sum_changes
+from raftd.node.monitoring.job_events import JobEventBuffer
+from raftd.node.monitoring.recent_errors import ErrorKind
+from raftd.node.monitoring.series import (
+    FIELDS,
+    RATES,
+    SAMPLE_INTERVAL_S,
+    SPANS,
+    Quantiles,
+    SavedSeries,
+    Series,
+    Span,
+    count_stored_results,
+)
+from raftd.node.monitoring.tube_history import (
+    COMPACT,
+    FULL,
+    STEPS,
+    Retention,
+    TubeHistory,
+    find_first_recent,
+)
+
+#: Number of samples that `points` returns (5 minutes).
+SAMPLES_PER_TUBE = 60
+#: The maximum number of tubes and their total size. The tubes with the oldest events are removed.
+MAX_SAMPLED_TUBES = 25_000
+MAX_TUBE_BYTES = 72_000_000
+#: While more tubes than this have recent events, their histories have a lower resolution.
+MAX_DETAILED_TUBES = 1_000
+#: The maximum number of periods in which the node was running.
+_MAX_PERIODS = 1_000
+_WEEK = SPANS[-1][0] * SPANS[-1][1] // SAMPLE_INTERVAL_S
+#: Number of tubes that are processed before yielding (about 2 ms).
+TUBES_PER_SLICE = 50
+_SAMPLE_MS = SAMPLE_INTERVAL_S * 1_000
+_TUBE_RATES = ("added", "removed", "completed", "failed", "died")
+_TUBE_RATIOS = ("failed_share", "wait_p50_s", "wait_p95_s", "run_p50_s", "run_p95_s")
+
+
+class TubeSeries(Struct):
+    """Measurements of a tube, oldest first, with one value every `step_s` seconds (null if
+    unknown). The last step is not complete.
+
+    `ready` is the number of ready and blocked jobs at the end of each step. The other series are as
+    in `Figures`, but counts are per second.
+    """
+
+    step_s: int
+    added: list[float | None]
+    removed: list[float | None]
+    completed: list[float | None]
+    failed: list[float | None]
+    died: list[float | None]
+    ready: list[float | None]
+    failed_share: list[float | None]
+    wait_p50_s: list[float | None]
+    wait_p95_s: list[float | None]
+    run_p50_s: list[float | None]
+    run_p95_s: list[float | None]
+
+
+class SavedNode(Struct, array_like=True, tag=1):
+    """The part of a saved history that does not belong to a tube."""
+
+    samples: int
+    periods: list[tuple[int, int]]
+    series: list[SavedSeries]
+
+
+class SavedErrors(Struct, array_like=True, tag=2):
+    kinds: list[ErrorKind]
+
+
+class SavedTubes(Struct, array_like=True, tag=3):
+    tubes: list[TubeHistory]
+
+
+#: The parts of a saved history. Each is useful without those that follow it.
+SavedPart = SavedNode | SavedErrors | SavedTubes
+
+
+class NodeHistory:
+    """All time series for a node.
+
+    `machine` returns the current state machine, which a snapshot can replace. `events` and the
+    histograms belong to the node. `clock_ms` returns the log time, or None while it is unknown.
+    """
+
+    def __init__(
+        self,
+        machine: Callable[[], StateMachine],
+        events: JobEventBuffer,
+        commit_s: Histogram,
+        fsync_s: Histogram,
+        clock_ms: Callable[[], int | None] = lambda: 0,
+    ) -> None:
+        self.series = [Series(*span) for span in SPANS]
+        #: The number of the last sample, or 0.
+        self.samples = 0
+        #: Values of the last sample by field.
+        self.newest: dict[str, float] = {}
+        self.errors = events.observer.errors
+        self._observer = events.observer
+        self._machine = machine
+        self._clock_ms = clock_ms
+        self._commit, self._fsync = Quantiles(commit_s), Quantiles(fsync_s)
+        #: The first and last sample of each period in which the node was running.
+        self._periods: list[tuple[int, int]] = []
+        self._tubes: OrderedDict[str, TubeHistory] = OrderedDict()  # oldest events first
+        self._tube_bytes = 0
+        #: The changes that the current sample has not yet added to their tubes.
+        self._unsampled: dict[str, TubeChanges] = {}
+        #: Cached results of `recent`, and the observed seconds of their period.
+        self._recent: dict[str, Figures] = {}
+        self._recent_s = 0
+
+    # -- sampling -----------------------------------------------------------------------------
+
+    def sample(self) -> Iterator[None]:
+        """Take a sample incrementally.
+
+        Start this every `SAMPLE_INTERVAL_S`, after the previous sample is complete. The results are
+        available once the iterator is exhausted.
+        """
+        if (now_ms := self._clock_ms()) is None:
+            return
+        # Samples stay consecutive while the timer is only slightly early or late.
+        sample = now_ms // _SAMPLE_MS
+        sample = sample if sample > self.samples + 2 else self.samples + 1
+        self._unsampled = self._observer.outcomes.update(self._machine().now_ms)
+        if len(self._unsampled) > TUBES_PER_SLICE:
+            yield
+        values = self._measure(list(self._unsampled.values()))
+        yield from self._sample_tubes(sample)
+        for series in self.series:
+            series.skip(sample - self.samples - 1 if self._periods else 0)
+            series.add(values)
+        is_continued = self._periods and sample == self.samples + 1
+        self._periods.append((self._periods.pop()[0] if is_continued else sample, sample))
+        del self._periods[:-_MAX_PERIODS]
+        if find_first_recent(sample) != find_first_recent(self.samples):
+            self._recent = {}
+        self.samples, self.newest = sample, dict(zip(FIELDS, values, strict=True))
+        self._recent_s = self._count_seconds(find_first_recent(sample), sample)
+
+    def _measure(self, changes: list[TubeChanges]) -> list[float]:
+        """Return the value of each of `FIELDS`."""
+        machine = self._machine()
+        counts = machine.counts
+        return [
+            *(sum_changes(changes, name) / SAMPLE_INTERVAL_S for name in RATES),
+            *(counts.ready, counts.blocked, counts.reserved),
+            *(counts.delayed - count_stored_results(machine), counts.buried),
+            *self._commit.sample(0.5, 0.99),
+            *self._fsync.sample(0.99),
+        ]
+
+    def _sample_tubes(self, sample: int) -> Iterator[None]:
+        """Update only the tubes with new job events, because there may be many tubes."""
+        names = list(self._unsampled)
+        if len(names) > TUBES_PER_SLICE:
+            yield
+        is_large = len(names) > MAX_DETAILED_TUBES or len(self.active_tubes()) > MAX_DETAILED_TUBES
+        work = 0
+        for name in names:
+            changes = self._unsampled.pop(name)
+            self._sample_tube(name, changes, sample, COMPACT if is_large else FULL)
+            work += 1 + len(changes.done) // 16 + len(changes.waits) // 1_000
+            if work >= TUBES_PER_SLICE:
+                work = 0
+                yield
+        while self._remove_oldest(sample):
+            if (work := work + 1) % (20 * TUBES_PER_SLICE) == 0:
+                yield
+
+    def _sample_tube(self, name: str, new: TubeChanges, sample: int, retention: Retention) -> None:
+        history, tube = self._tubes.pop(name, None), self._machine().tubes.get(name)
+        if history is None:
+            history = TubeHistory(name, sample)
+        else:
+            self._tube_bytes -= history.size_bytes
+        tally = JobTally(
+            *(sample, tube.unblocked + tube.blocked if tube is not None else 0),
+            *(new.added, new.removed, new.completed, new.failed, new.died),
+            *(count_buckets(new.waits), count_buckets(new.runs)),
+        )
+        history.add(tally, retention)
+        history.add_jobs(new.done, new.ended, retention)
+        if new.taken:
+            history.reserved_ms = self._machine().now_ms
+        self._insert(history)
+        self._recent.pop(name, None)
+
+    def _insert(self, history: TubeHistory) -> None:
+        self._tubes[history.name] = history
+        self._tube_bytes += history.size_bytes
+
+    def _remove_oldest(self, sample: int) -> bool:
+        """Remove the tube with the oldest events if it exceeds a limit. Return whether it did."""
+        oldest = next(iter(self._tubes.values()), None)
+        is_full = len(self._tubes) > MAX_SAMPLED_TUBES or self._tube_bytes > MAX_TUBE_BYTES
+        if oldest is None or not (is_full or oldest.sample < sample - _WEEK):
+            return False
+        del self._tubes[oldest.name]
+        self._recent.pop(oldest.name, None)
+        self._tube_bytes -= oldest.size_bytes
+        return True
+
+    # -- saving and loading -------------------------------------------------------------------
+
+    @property
+    def size_bytes(self) -> int:
+        """An upper bound for the size of the saved history."""
+        return self._tube_bytes + 8_000 * len(self.errors.kinds) + 250_000
+
+    def save(self) -> Iterator[SavedPart]:
+        """Yield the history in small parts. Encode each part before the next sample."""
+        yield SavedNode(self.samples, self._periods, [series.save() for series in self.series])
+        yield SavedErrors(list(self.errors.kinds.values()))
+        tubes = list(reversed(self._tubes.values()))
+        for start in range(0, len(tubes), TUBES_PER_SLICE):
+            yield SavedTubes(tubes[start : start + TUBES_PER_SLICE])
+
+    def load(self, part: SavedPart) -> None:
+        """Add a part of a saved history, before the first sample."""
+        match part:
+            case SavedNode():
+                self.samples, self._periods = part.samples, part.periods
+                for series, saved in zip(self.series, part.series, strict=True):
+                    series.load(saved)
+            case SavedErrors():
+                self.errors.load(part.kinds)
+            case SavedTubes():
+                for history in part.tubes:
+                    self._insert(history)
+                    self._tubes.move_to_end(history.name, last=False)
+                    self.samples = max(self.samples, history.sample)
+
+    # -- reading ------------------------------------------------------------------------------
+
+    def active_tubes(self) -> list[str]:
+        """Return the names of the tubes with events in the period of `recent`."""
+        first = find_first_recent(self.samples)
+        newest = reversed(self._tubes.values())
+        return [history.name for history in takewhile(lambda old: old.sample >= first, newest)]
+
+    def rates(self, tube: str) -> tuple[float, float]:
+        """Return a tube's rates of added and removed jobs, per second, in the last sample."""
+        history = self._tubes.get(tube)
+        if history is None or history.sample < self.samples:
+            return 0.0, 0.0
+        return history.added / SAMPLE_INTERVAL_S, history.removed / SAMPLE_INTERVAL_S
+
+    def points(self, tube: str) -> list[tuple[int, int]]:
+        """Return the number of jobs added to and removed from a tube in each recent sample.
+
+        The oldest sample comes first.
+        """
+        if (history := self._tubes.get(tube)) is None:
+            return []
+        counts = {point.sample: (point.added, point.removed) for point in history.read_points(0)}
+        first = max(self.samples - SAMPLES_PER_TUBE + 1, min(counts))
+        return [counts.get(sample, (0, 0)) for sample in range(first, self.samples + 1)]
+
+    def find_reserved_ms(self, tube: str) -> int:
+        """Return the approximate log time of a tube's last reservation, or 0 if it is unknown."""
+        history = self._tubes.get(tube)
+        return history.reserved_ms if history is not None else 0
+
+    def recent(self, tube: str) -> Figures:
+        """Return the figures of a tube in the current minute and the four minutes before it."""
+        if (figures := self._recent.get(tube)) is None:
+            history, first = self._tubes.get(tube), find_first_recent(self.samples)
+            if history is None or history.sample < first:
+                return Figures(self._recent_s)
+            figures = self._recent[tube] = history.sum_recent(first).to_figures(0)
+        return replace(figures, seconds=self._recent_s)
+
+    def between(self, tube: str, from_s: int, to_s: int = 0) -> Figures:
+        """Return the figures of a tube from `from_s` to `to_s` seconds ago.
+
+        Both limits move back to the start of a stored step, except for a `to_s` of 0. Each
+        percentile is the median of its values in these steps.
+        """
+        first = self.samples - from_s // SAMPLE_INTERVAL_S + 1
+        end = self.samples - to_s // SAMPLE_INTERVAL_S + 1
+        points: list[HistoryPoint] = []
+        if (history := self._tubes.get(tube)) is not None:
+            level = history.find_level(first)
+            first -= first % STEPS[level]
+            end -= end % STEPS[level] if to_s else 0
+            points = [point for point in history.read_points(level) if first <= point.sample < end]
+        return combine(points).to_figures(self._count_seconds(first, end - 1))
+
+    def _count_seconds(self, first: int, last: int) -> int:
+        """Return the time for which the node was running from one sample to another."""
+        periods = takewhile(lambda period: period[1] >= first, reversed(self._periods))
+        samples = (min(end, last) - max(start, first) + 1 for start, end in periods)
+        return SAMPLE_INTERVAL_S * sum(count for count in samples if count > 0)
+
+    def ended(self, tube: str) -> list[EndedJob]:
+        """Return a tube's last jobs that have ended with and without success, newest first."""
+        history = self._tubes.get(tube)
+        done, ended = history.read_jobs() if history is not None else ([], [])
+        for unsampled in (self._unsampled, self._observer.outcomes.pending):
+            if (changes := unsampled.get(tube)) is not None:
+                done, ended = done + changes.done, ended + changes.ended
+        jobs = [job.find_task() for job in done[-MAX_ENDED_JOBS:] + ended[-MAX_ENDED_JOBS:]]
+        return sorted(jobs, key=attrgetter("at_ms"))[::-1]
+
+    def tube_series(self, tube: str, span: Span) -> TubeSeries:
+        """Return the series of a tube."""
+        level, first = self._find_start(span)
+        if (history := self._tubes.get(tube)) is not None:
+            level = history.find_level(first, level)
+        return self._to_series(self._read_steps(tube, level, first), level, first)
+
+    def sum_series(
+        self, is_selected: Callable[[str], bool], span: Span
+    ) -> Generator[None, None, TubeSeries]:
+        """Compute the sums of the counts of the selected tubes incrementally, and return them."""
+        level, first = self._find_start(span)
+        names, samples = [], self.samples
+        for index, name in enumerate(list(self._tubes)):
+            if is_selected(name) and (history := self._tubes.get(name)) is not None:
+                names.append(name)
+                level = history.find_level(first, level)
+            if index % (4 * TUBES_PER_SLICE) == 0:
+                yield
+        totals = [HistoryPoint() for _ in range(first // STEPS[level], samples // STEPS[level] + 1)]
+        for index, name in enumerate(names):
+            for total, point in zip(totals, self._read_steps(name, level, first), strict=False):
+                total.ready += point.ready
+                total.added += point.added
+                total.removed += point.removed
+                total.completed += point.completed
+                total.failed += point.failed
+                total.died += point.died
+            if index % 10 == 0:
+                yield
+        return self._to_series(totals, level, first)
+
+    def _find_start(self, span: Span) -> tuple[int, int]:
+        """Return the finest resolution of a span, and its first sample that can have data."""
+        level = get_args(Span).index(span)
+        first = (self.samples // STEPS[level] - SPANS[level][1] + 1) * STEPS[level]
+        return level, max(first, self._periods[0][0] if self._periods else self.samples)
+
+    def _read_steps(self, name: str, level: int, first: int) -> list[HistoryPoint]:
+        """Return a point of a tube for each step from the one that contains sample `first`."""
+        history, tube, step = self._tubes.get(name), self._machine().tubes.get(name), STEPS[level]
+        stored = history.read_points(level) if history is not None else []
+        by_step = {point.sample // step: point for point in stored}
+        earlier = [point for point in stored if point.sample // step < first // step]
+        if earlier:
+            ready = earlier[-1].ready
+        elif stored:
+            ready = max(0, stored[0].ready - stored[0].added + stored[0].removed)
+        else:
+            ready = tube.unblocked + tube.blocked if tube is not None else 0
+        points = []
+        for number in range(first // step, self.samples // step + 1):
+            points.append(by_step.get(number) or HistoryPoint(ready=ready))
+            ready = points[-1].ready
+        return points
+
+    def _to_series(self, points: list[HistoryPoint], level: int, first: int) -> TubeSeries:
+        step, first = STEPS[level], first - first % STEPS[level]
+        seconds = [0] * len(points)
+        for start, end in self._periods:
+            for index in range(max(0, start - first) // step, (end - first) // step + 1):
+                begin = first + index * step
+                if index < len(points):
+                    samples = min(end + 1, begin + step) - max(start, begin)
+                    seconds[index] += samples * SAMPLE_INTERVAL_S
+        steps = list(map(HistoryPoint.to_figures, points, seconds))
+        series: dict[str, list[float | None]] = {
+            name: [round(getattr(f, name) / f.seconds, 6) if f.seconds else None for f in steps]
+            for name in _TUBE_RATES
+        }
+        series |= {name: [getattr(figures, name) for figures in steps] for name in _TUBE_RATIOS}
+        series["ready"] = [p.ready if s else None for p, s in zip(points, seconds, strict=True)]
+        return TubeSeries(step * SAMPLE_INTERVAL_S, **series)

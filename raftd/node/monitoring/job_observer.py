@@ -1,0 +1,183 @@
+"""The measurement of jobs: their counts, waiting and running times, errors and outcomes.
+
+Every node applies every job event, so each node observes the whole cluster. `job_reserved` and
+`job_done` run for each job, and therefore do as little as possible.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import OrderedDict
+from itertools import islice
+
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import NO_NODE, Job, JobEventKind, JobState, Tube, Wait
+from raftd.jobs.state import MeasurementListener
+from raftd.jobs.tracking.error_kinds import find_last_error
+from raftd.limits import MAX_FAILED_ATTEMPT_LENGTH
+from raftd.node.monitoring.ended_jobs import (
+    HEAD_BYTES,
+    MAX_ENDED_JOBS,
+    EndedJob,
+    Outcome,
+    find_task,
+)
+from raftd.node.monitoring.figures import BOUNDS_MS
+from raftd.node.monitoring.job_counts import Outcomes, TubeChanges
+from raftd.node.monitoring.recent_errors import RecentErrors
+from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
+
+#: The maximum number of reservations, and of jobs that have become ready again, whose times are
+#: remembered (4 MB each). The durations of further jobs are not measured.
+_MAX_STARTS = 50_000
+_MAX_READY_TIMES = 25_000
+
+_FAILURES = frozenset(
+    {JobEventKind.FAILED, JobEventKind.BURIED, JobEventKind.TIMED_OUT, JobEventKind.REQUEUED}
+)
+_REMOVALS: dict[JobEventKind, Outcome] = {
+    JobEventKind.DELETED: "removed",
+    JobEventKind.DROPPED: "removed",
+    JobEventKind.SUPERSEDED: "removed",
+    JobEventKind.EXPIRED: "expired",
+    JobEventKind.CANCELLED: "cancelled",
+}
+
+
+class JobObserver(MeasurementListener):
+    """The receiver of job events. It records them in `outcomes.pending` and in `errors`."""
+
+    def __init__(self, machine: StateMachine) -> None:
+        self.outcomes = Outcomes()
+        self.errors = RecentErrors()
+        self.follow(machine)
+
+    def follow(self, machine: StateMachine) -> None:
+        """Observe `machine`, whose earlier events are unknown."""
+        self._machine = machine
+        #: The start of each attempt by token. It is the negated time of the reservation while the
+        #: job is prefetched.
+        self._starts: dict[int, int] = {}
+        #: The times at which jobs became ready, by id, unless the put of a job determines the time.
+        self._ready_times: OrderedDict[int, int] = OrderedDict()
+        #: The token and the duration of the last attempt that ended without success.
+        self._last_run: tuple[int, int | None] = (0, None)
+
+    def job_reserved(self, job: Job) -> None:
+        now_ms, activity = self._machine.now_ms, job.activity
+        changes = self.outcomes.pending[job.tube.name]
+        changes.taken += 1
+        if self._ready_times and job.id in self._ready_times:
+            changes.waits.append(bisect_left(BOUNDS_MS, now_ms - self._ready_times.pop(job.id)))
+        elif activity.reserves == 1:
+            wait_ms = now_ms - job.created_ms - activity.delay_ms
+            changes.waits.append(bisect_left(BOUNDS_MS, wait_ms))
+        if len(self._starts) < _MAX_STARTS:
+            is_prefetched = activity.holder[0] == NO_NODE and self._find_full_subscription(job)
+            self._starts[job.token] = -now_ms if is_prefetched else now_ms
+
+    def job_done(self, job: Job) -> None:
+        changes, activity, body = self.outcomes.pending[job.tube.name], job.activity, job.body
+        changes.gone += 1
+        changes.completed += 1
+        run_ms = self._end_attempt(job)
+        if run_ms is not None:
+            changes.runs.append(bisect_left(BOUNDS_MS, run_ms))
+        head = body[:HEAD_BYTES] if type(body) is bytes else b""
+        attempts, done = activity.reserves - activity.releases, changes.done
+        done.append(EndedJob(job.id, "done", self._machine.now_ms, run_ms, attempts, head))
+        if len(done) > 2 * MAX_ENDED_JOBS:
+            del done[:-MAX_ENDED_JOBS]
+
+    def job_changed(self, kind: JobEventKind, job: Job) -> None:
+        """Record an event other than a put, a reservation or the deletion of a reserved job."""
+        name, now_ms = job.tube.name, self._machine.now_ms
+        if kind is JobEventKind.TOUCHED or name.startswith(RESULT_TUBE_PREFIX):
+            return
+        changes = self.outcomes.pending[name]  # any event can change the number of ready jobs
+        self._ready_times.pop(job.id, None)
+        if kind in _FAILURES:
+            self._attempt_failed(kind, job, changes)
+        elif kind is JobEventKind.RELEASED:
+            self._end_attempt(job)
+        elif kind is JobEventKind.RESTORED:
+            changes.put += 1
+        if kind in _REMOVALS:
+            changes.gone += 1
+            self._job_ended(job, _REMOVALS[kind], changes)
+        elif kind is JobEventKind.DEAD:
+            changes = self.outcomes.pending[self._machine.policy_record(job).origin]
+            changes.died += 1
+            self._job_ended(job, "dead", changes)
+        elif job.state is JobState.BURIED:
+            changes.died += 1
+            self._job_ended(job, "buried", changes)
+        elif job.state is JobState.READY and not _is_first_delay(kind, job):
+            self._ready_times[job.id] = now_ms
+            if len(self._ready_times) > _MAX_READY_TIMES:
+                self._ready_times.popitem(last=False)
+
+    def job_moved(self, source: Tube, target: Tube) -> None:
+        self.outcomes.pending[source.name].moved_out += 1
+        self.outcomes.pending[target.name].moved_in += 1
+
+    def _attempt_failed(self, kind: JobEventKind, job: Job, changes: TubeChanges) -> None:
+        machine, was_prefetched = self._machine, self._starts.get(job.token, 0) < 0
+        error, traceback = find_last_error(machine, job, machine.now_ms)
+        run_ms = self._end_attempt(job, starts_next=kind is not JobEventKind.TIMED_OUT)
+        if kind is JobEventKind.TIMED_OUT:
+            changes.timed_out += 1
+            if was_prefetched and not error:
+                return
+        changes.failed += 1
+        self._last_run = job.token, run_ms
+        if run_ms is not None:
+            changes.runs.append(bisect_left(BOUNDS_MS, run_ms))
+        task = find_task(_read_head(job))
+        self.errors.add(job.tube.name, job.id, task, error, traceback, machine.now_ms)
+
+    def _job_ended(self, job: Job, outcome: Outcome, changes: TubeChanges) -> None:
+        token, run_ms = self._last_run
+        ended = EndedJob(
+            *(job.id, outcome, self._machine.now_ms, run_ms if token == job.token else None),
+            *(job.activity.reserves - job.activity.releases, _read_head(job)),
+            error=find_last_error(self._machine, job)[0][:MAX_FAILED_ATTEMPT_LENGTH],
+        )
+        _append(changes.ended, ended)
+
+    def _end_attempt(self, job: Job, starts_next: bool = True) -> int | None:
+        """Return the duration of the attempt that has ended, or None if its start is unknown.
+
+        A worker is assumed to start its next prefetched job when it ends another job.
+        """
+        now_ms, started_ms = self._machine.now_ms, self._starts.pop(job.token, None)
+        has_session = starts_next and job.activity.holder[0] == NO_NODE
+        if has_session and (wait := self._find_full_subscription(job)):
+            token = next(islice(wait.unfinished, wait.concurrency - 1, None))
+            if self._starts.get(token, 0) < 0:
+                self._starts[token] = now_ms
+        return None if started_ms is None else now_ms - abs(started_ms)
+
+    def _find_full_subscription(self, job: Job) -> Wait | None:
+        """Return the subscription of the job's worker if other jobs use all of its concurrency."""
+        session = self._machine.clients.sessions.get(job.activity.holder[1])
+        for wait in session.waits.values() if session is not None else ():
+            if 0 < wait.concurrency <= len(wait.unfinished) and job.tube in wait.tubes:
+                return wait
+        return None
+
+
+def _read_head(job: Job) -> bytes:
+    return job.body[:HEAD_BYTES] if isinstance(job.body, bytes) else b""
+
+
+def _is_first_delay(kind: JobEventKind, job: Job) -> bool:
+    """Return whether the delay with which the job was put has expired."""
+    due_ms = job.created_ms + job.activity.delay_ms
+    return kind is JobEventKind.DELAY_EXPIRED and not job.token and job.deadline_ms == due_ms
+
+
+def _append(jobs: list[EndedJob], job: EndedJob) -> None:
+    jobs.append(job)
+    if len(jobs) > 2 * MAX_ENDED_JOBS:
+        del jobs[:-MAX_ENDED_JOBS]

@@ -1,0 +1,170 @@
+"""The history of this node: series, errors and ended jobs (docs/monitoring.md)."""
+
+from __future__ import annotations
+
+from typing import Annotated, get_args
+
+from msgspec import Meta, Struct
+
+from raftd.node.monitoring.ended_jobs import Outcome
+from raftd.node.monitoring.history import TubeSeries
+from raftd.node.monitoring.series import FIELDS, Span
+from raftd.server.runtime.slices import run_in_slices
+from raftd.web.http.problems import Rejected
+from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
+from raftd.web.v1 import types as s
+from raftd.web.v1.base import QueueApi
+
+
+class _SeriesQuery(s.Input):
+    span: Annotated[Span, Meta(description="15 minutes, 3 hours, 1 day or 1 week.")] = "15m"
+
+
+class _EndedQuery(s.Input):
+    outcome: Outcome | None = None
+
+
+class SeriesView(Struct):
+    """Measurements from this node, oldest first, with one value every `step_s` seconds (null if
+    unknown).
+
+    Rates per second: new jobs (`put`), reservations (`taken`), removed jobs (`gone`), expired
+    reservations (`timed_out`), and attempts that `completed` or `failed`. The other series are job
+    counts by state, and commit and fsync latencies in seconds. Stored task results are not counted.
+
+    A user who cannot read all tubes gets only `put`, `gone`, `completed`, `failed` and `ready`, for
+    the tubes that they can read. These include moved and blocked jobs.
+    """
+
+    step_s: int
+    put: list[float | None]
+    taken: list[float | None]
+    gone: list[float | None]
+    timed_out: list[float | None]
+    ready: list[float | None]
+    blocked: list[float | None]
+    reserved: list[float | None]
+    delayed: list[float | None]
+    buried: list[float | None]
+    commit_p50_s: list[float | None]
+    commit_p99_s: list[float | None]
+    fsync_p99_s: list[float | None]
+    completed: list[float | None]
+    failed: list[float | None]
+
+
+class ErrorKindView(Struct):
+    """The failed attempts with one kind of error.
+
+    `title`: the error without numbers and ids. `place`: the file and function that raised it, or
+    empty. `recent`: the failures in the last five minutes. `tasks`: the failures by task name, for
+    up to five names. `job`, `error` and `traceback` belong to the last failure.
+    """
+
+    id: s.ErrorKindId
+    title: str
+    place: str
+    count: int
+    recent: int
+    first_at: str
+    last_at: str
+    tasks: dict[str, int]
+    job: int
+    error: str
+    traceback: str
+
+
+class ErrorList(Struct):
+    """Kinds of errors, sorted by `recent`, and then by `last_at`."""
+
+    errors: list[ErrorKindView]
+
+
+class EndedJobView(Struct):
+    """A job that has ended.
+
+    `outcome`: `failed` and `retried` mean that the task of a framework raised an exception, and the
+    framework deleted its job. `run_s`: the duration of the last attempt, or null. `attempts`: all
+    attempts, including the last. `task`: the name of the task, or empty.
+    """
+
+    id: int
+    outcome: Outcome
+    at: str
+    run_s: float | None
+    attempts: int
+    task: str
+    error: str
+
+
+class EndedJobList(Struct):
+    """Up to 50 done jobs and 50 other jobs, newest first."""
+
+    jobs: list[EndedJobView]
+
+
+class HistoryApi(QueueApi):
+    """History endpoints. They reply even without a quorum."""
+
+    @route("GET", "/v1/series", query=_SeriesQuery)
+    async def _show_series(self, request: RoutedRequest) -> SeriesView:
+        """Show rates, counts and latencies over time."""
+        history, span, permissions = self._node.history, request.query.span, request.permissions
+        self._check_users_are_known()
+        if permissions.can_read_all:
+            series = history.series[get_args(Span).index(span)]
+            return SeriesView(series.step_s, **{name: series.points(name) for name in FIELDS})
+        slices = history.sum_series(permissions.readable.__contains__, span)
+        sums: TubeSeries = await run_in_slices(self._clock, slices)
+        fields: dict[str, list[float | None]] = dict.fromkeys(FIELDS, [None] * len(sums.ready))
+        fields |= {"put": sums.added, "gone": sums.removed, "ready": sums.ready}
+        fields |= {"completed": sums.completed, "failed": sums.failed}
+        return SeriesView(sums.step_s, **fields)
+
+    @route("GET", "/v1/tubes/{tube}/series", RequiredPermission.READ, query=_SeriesQuery)
+    async def _show_tube_series(self, request: RoutedRequest) -> TubeSeries:
+        """Show a tube's rates, failures, and waiting and running times over time."""
+        return self._node.history.tube_series(self._check_tube(request), request.query.span)
+
+    @route("GET", "/v1/tubes/{tube}/errors", RequiredPermission.READ)
+    async def _list_errors(self, request: RoutedRequest) -> ErrorList:
+        """List the kinds of errors with which a tube's jobs have failed in the last week."""
+        now_ms = request.permissions.now_ms
+        return ErrorList(
+            [
+                ErrorKindView(
+                    *(kind.id, kind.title, kind.place, kind.count, kind.count_recent(now_ms)),
+                    *(s.format_time(kind.first_ms), s.format_time(kind.last_ms), kind.tasks),
+                    *(kind.job, *kind.read_texts()),
+                )
+                for kind in self._node.history.errors.find(self._check_tube(request), now_ms)
+            ]
+        )
+
+    @route("GET", "/v1/tubes/{tube}/ended", RequiredPermission.READ, query=_EndedQuery)
+    async def _list_ended(self, request: RoutedRequest) -> EndedJobList:
+        """List a tube's jobs that have ended most recently."""
+        return EndedJobList(
+            [
+                EndedJobView(
+                    *(job.id, job.outcome, s.format_time(job.at_ms)),
+                    None if job.run_ms is None else job.run_ms / 1000,
+                    *(job.attempts, job.task, job.error),
+                )
+                for job in self._node.history.ended(self._check_tube(request))
+                if request.query.outcome in (None, job.outcome)
+            ]
+        )
+
+    def _check_tube(self, request: RoutedRequest) -> str:
+        """Return the tube in the path. Raises Rejected unless the caller can read it."""
+        name: str = request.parts["tube"]
+        self._check_users_are_known()
+        if not request.permissions.can_read(name):
+            raise Rejected("not-authorized")
+        return name
+
+    def _check_users_are_known(self) -> None:
+        """Raise Rejected if the node has just started, and has not yet applied the users."""
+        if self._node.has_users and not self._node.machine.access.is_enabled:
+            raise Rejected("not-ready")
