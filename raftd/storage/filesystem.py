@@ -98,6 +98,14 @@ class FileSystem(Protocol):
         """Flush the directory entries of `path` to disk."""
 
 
+def list_by_number(fs: FileSystem, directory: str) -> list[str]:
+    """Return the names in a directory, ordered by the number before the first hyphen.
+
+    The numbers are padded with zeros, but can outgrow the padding.
+    """
+    return sorted(fs.names(directory), key=lambda name: (name.find("-"), name))
+
+
 def write_and_sync(fs: FileSystem, path: str, offset: int, data: bytes) -> None:
     """Write `data` durably at `offset`. A new file also needs `sync_directory`."""
     with closing(fs.open(path)) as file:

@@ -18,7 +18,7 @@ from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, Entry, Snapshot
 from raftd.raft.ready import NO_BASE
 from raftd.storage.bodies import BodyFile, body_path, is_intact, is_present
-from raftd.storage.filesystem import FileSystem, FileView
+from raftd.storage.filesystem import FileSystem, FileView, list_by_number
 from raftd.storage.log import RecoveredLog, SegmentedLog, Tail, parse_name
 from raftd.storage.records import Damage, Scan, read_batches, scan_segment
 from raftd.storage.recovery import recover_log
@@ -95,7 +95,7 @@ def find_segments(
     """Yield the log segments starting at `first_number`, or at the oldest if it is None."""
     names = [
         (parsed, name)
-        for name in fs.names(f"{directory}/log")
+        for name in list_by_number(fs, f"{directory}/log")
         if (parsed := parse_name(name)) is not None and parsed[0] >= (first_number or 0)
     ]
     chain: int | None = None
@@ -162,7 +162,7 @@ def _describe_damage(scan: Scan, is_last: bool) -> str:
 
 def find_snapshots(fs: FileSystem, directory: str, verify: bool) -> Iterator[SnapshotReport]:
     """Yield the snapshots, oldest first. If `verify` is true, verify each file in full."""
-    for name in fs.names(f"{directory}/snap"):
+    for name in list_by_number(fs, f"{directory}/snap"):
         if not name.endswith(SUFFIX):
             continue
         path = f"{directory}/snap/{name}"

@@ -23,7 +23,14 @@ from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import LIMITS, SECTOR_BYTES, Limits
 from raftd.raft.messages import Entry, EntryKind, total_bytes
 from raftd.raft.ready import NO_BASE, Base
-from raftd.storage.filesystem import File, FileSystem, FileView, remove_if_exists, write_and_sync
+from raftd.storage.filesystem import (
+    File,
+    FileSystem,
+    FileView,
+    list_by_number,
+    remove_if_exists,
+    write_and_sync,
+)
 from raftd.storage.records import (
     ID_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -215,7 +222,7 @@ class SegmentedLog:
 
         chain: int | None = None
         segments = []
-        for name in self._fs.names(self._directory):
+        for name in list_by_number(self._fs, self._directory):
             parsed = parse_name(name)
             if parsed is not None and parsed[0] >= first_number:
                 segments.append((*parsed, name))

@@ -32,7 +32,7 @@ from raftd.raft.messages import Configuration, Snapshot
 from raftd.raft.ready import Base
 from raftd.schema.levels import Since
 from raftd.storage.bodies import BodyFile, BodyFiles, body_path, is_intact, read_padded
-from raftd.storage.filesystem import FileSystem, remove_if_exists
+from raftd.storage.filesystem import FileSystem, list_by_number, remove_if_exists
 from raftd.storage.worker import Worker, run_operation
 
 _T = TypeVar("_T")
@@ -244,7 +244,7 @@ class Snapshots:
 
         Body files are not read, because that could take hours.
         """
-        names = [name for name in self._fs.names(self.directory) if name.endswith(SUFFIX)]
+        names = [name for name in list_by_number(self._fs, self.directory) if name.endswith(SUFFIX)]
         if not names:
             return None
         path = f"{self.directory}/{names[-1]}"
