@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftd.errors import NotLeader
+from raftd.node.request_numbers import generate_request_numbers
 from raftd.raft.admin_results import DONE, AdminOutcome, AdminRefused, AdminResult
 from raftd.raft.core import Raft
 from raftd.raft.membership import add_learner, promote, remove
@@ -65,8 +66,7 @@ class Administration:
     def __init__(self, raft: Raft, send: Callable[[int, Admin | AdminReply], None]) -> None:
         self._raft = raft
         self._send = send
-        # Late replies to an earlier process must not match this process's requests.
-        self._number = raft.incarnation << 32
+        self._numbers = generate_request_numbers(raft.incarnation)
         #: Forwarded requests by number.
         self._forwarded: dict[int, _ForwardedRequest] = {}
         #: The current leadership transfer: target, callback and deadline tick.
@@ -88,11 +88,11 @@ class Administration:
         elif self._raft.is_leader:
             self._execute(request, on_result)
         elif leader:
-            self._number += 1
-            self._forwarded[self._number] = _ForwardedRequest(
+            number = next(self._numbers)
+            self._forwarded[number] = _ForwardedRequest(
                 request, on_result, leader, self._raft.tick_count + ADMIN_TIMEOUT_TICKS
             )
-            self._send(leader, Admin(self._number, request))
+            self._send(leader, Admin(number, request))
         else:
             self._without_leader.append(
                 (request, on_result, self._raft.tick_count + LEADER_WAIT_TICKS)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from raftd.jobs.machine import StateMachine
 from raftd.node.bodies.replies import HeldReplies
 from raftd.node.gateway.ordered_channel import Read
+from raftd.node.request_numbers import generate_request_numbers
 from raftd.node.state import NodeState
 from raftd.raft.ready import ReadState
 
@@ -43,8 +44,7 @@ class Reads:
         self._rounds: dict[int, _Round] = {}
         #: Heap of (index, number, log time, reads) for confirmed requests.
         self.confirmed_rounds: list[tuple[int, int, int, list[Read]]] = []
-        # Late replies to an earlier process must not match this process's requests.
-        self._number = node.raft.incarnation << 32
+        self._numbers = generate_request_numbers(node.raft.incarnation)
 
     @property
     def pending(self) -> int:
@@ -55,9 +55,9 @@ class Reads:
         """Request a read index from the leader for all waiting reads."""
         reads = list(self._gateway.reads.values())
         self._gateway.reads.clear()
-        self._number += 1
-        self._rounds[self._number] = _Round(reads, now_ms)
-        self._raft.read_index(self._number)
+        number = next(self._numbers)
+        self._rounds[number] = _Round(reads, now_ms)
+        self._raft.read_index(number)
 
     def tick(self, now_ms: int) -> None:
         """Retry timed-out requests by adding their reads to the next request."""
