@@ -18,7 +18,7 @@ Invariants:
 Read the files in this order:
 
 1. `seed.py` and `plan.py`: one run, and how it is generated.
-2. `simulation.py`, `traced.py` and `environment/`: the simulated world.
+2. `simulation.py`, `traced.py`, `aging.py` and `environment/`: the simulated world.
 3. `clients/`, `faults/` and `damage.py`: the events.
 4. `checks/` and `model/`: the verification.
 5. `minimise.py` and `mutants/`: tools for failures and for the checks themselves.

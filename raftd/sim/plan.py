@@ -75,6 +75,13 @@ SPACE_FAULTS: dict[str, float] = {
     "small disk": 0.2,  # one or all disks have little or no free space until the faults end
     "disk filled in a transfer": 0.3,
 }
+#: Faults of the runs with an aged cluster, likewise.
+AGE_FAULTS: dict[str, float] = {
+    "years without power": 0.2,  # all machines are off for a time between weeks and decades
+}
+#: The values that the counters of an aged cluster are about to pass: the limits of 32-bit integers,
+#: of exact floating-point numbers, and of the digits in file names.
+AGES = (1 << 31, 1 << 32, 1 << 32, 1 << 53, 1 << 53, 10**8, 10**16)
 SHAPES = ("isolation", "halves", "majorities ring", "bridge")
 
 
@@ -125,6 +132,8 @@ class SimOptions(msgspec.Struct, frozen=True):
     level: int = FEATURE_LEVEL
     #: Whether nodes reserve little disk space, and the run ends by filling disks.
     has_small_disks: bool = False
+    #: The value that all counters are about to pass (`aging.py`), or 0 for a new cluster.
+    age: int = 0
 
     def find_memory_limit(self, node: int) -> int:
         return self.max_memory_bytes if node % 2 else self.max_memory_bytes * 3 // 2
@@ -295,6 +304,15 @@ def draw(seed: int) -> SimOptions:
             for name, max_rate in SPACE_FAULTS.items()
             if not is_fault_free and space_random.random() < 0.6
         }
+    age = 0
+    if seed % 11 in (7, 9):
+        age_random = Random(f"age {seed}")
+        age = age_random.choice(AGES)
+        fault_rates |= {
+            name: round(max_rate * age_random.uniform(0.2, 1), 3)
+            for name, max_rate in AGE_FAULTS.items()
+            if not is_fault_free and age_random.random() < 0.8
+        }
     options = SimOptions(
         seed=seed,
         nodes=nodes,
@@ -335,6 +353,7 @@ def draw(seed: int) -> SimOptions:
         max_memory_bytes=_draw_memory_limit(seed),
         level=FEATURE_LEVEL - 1 if "upgrade" in fault_rates and seed % 7 == 5 else FEATURE_LEVEL,
         has_small_disks=has_small_disks,
+        age=age,
     )
     if options.sessions and seed % 4 == 1:
         return msgspec.structs.replace(options, users="plaintext" if seed % 8 == 1 else "tls")
@@ -358,7 +377,7 @@ def plan(options: SimOptions) -> list[Event]:
         while (at_ms := at_ms + random.expovariate(options.faults[kind]) * 1000) < FAULT_MS:
             yield Event(int(at_ms), kind, numbers(random))
 
-    separate = {*SEPARATELY_SEEDED_FAULTS, *BODY_FAULTS, *SPACE_FAULTS}
+    separate = {*SEPARATELY_SEEDED_FAULTS, *BODY_FAULTS, *SPACE_FAULTS, *AGE_FAULTS}
     faults = [
         event
         for kind in options.faults

@@ -11,8 +11,9 @@ from raftd.errors import StorageError, TooOld
 from raftd.limits import MAX_JOB_BYTES, MIN_FREE_DISK_BYTES, TICK_MS, Limits
 from raftd.node.config import NodeConfig
 from raftd.node.wall_clock import BootClock
-from raftd.raft.ready import Persist
+from raftd.raft.ready import NO_BASE, Persist
 from raftd.schema.commands import Settings
+from raftd.sim.aging import UPTIME_S, AgedHistory
 from raftd.sim.checks import Checks, Violation, history
 from raftd.sim.checks.durability import check_message, write_completed
 from raftd.sim.checks.log_time import LogTimeCheck
@@ -26,10 +27,12 @@ from raftd.sim.environment.disk import Disk, Interrupted, NoSpace
 from raftd.sim.environment.network import SimNetwork
 from raftd.sim.environment.process import Process
 from raftd.sim.environment.scheduler import US_PER_MS
+from raftd.sim.model.queue import Model
 from raftd.sim.plan import BUDGETS, SimOptions
 from raftd.sim.traced import RunTotals, TracedWorld
 from raftd.wire.peer import PeerMessage
 
+_CLUSTER = "sim"
 _WALL_S = 1_700_000_000.0
 #: Number of scheduler steps between full state comparisons.
 _COMPARE_STEPS = 2_000
@@ -56,9 +59,20 @@ class Simulation(TracedWorld):
             "reply_steps": self.costs.entry // 2,
         }
         self._limits = msgspec.convert({**iteration_limits, **options.limits}, Limits)
+        self._history = AgedHistory(options, int(_WALL_S * 1000)) if options.age else None
         self.checks = Checks(
-            self.disks, self.nodes, max(1, options.election_timeout_ms // TICK_MS), self.costs
+            self.disks,
+            self.nodes,
+            max(1, options.election_timeout_ms // TICK_MS),
+            self.costs,
+            self.create_model(),
+            self._history.base if self._history is not None else NO_BASE,
         )
+        if self._history is not None:
+            self.uptime_s = UPTIME_S
+            self.checks.digests[self._history.base.index] = self._history.machine.digest()
+            for node in self.nodes:
+                self._history.write_directory(self.disks[node], f"data/{node}", node, _CLUSTER)
         self.network = SimNetwork(self.scheduler, self.random, options.conditions, self)
         self.running: dict[int, Process] = {}
         #: Known job IDs, shared by all clients.
@@ -123,7 +137,14 @@ class Simulation(TracedWorld):
     def totals(self) -> RunTotals:
         calls = self.calls
         unknown = sum(call.replied_at is None for call in calls)
-        return RunTotals(len(calls), unknown, len(self.checks.committed))
+        return RunTotals(len(calls), unknown, len(self.checks.new_entries))
+
+    def create_model(self) -> Model:
+        """Return a model in the state in which the cluster starts."""
+        model = Model(msgspec.structs.asdict(self.costs))
+        if self._history is not None:
+            self._history.age_model(model)
+        return model
 
     def leader(self) -> int | None:
         """Return a node that considers itself the leader, or None."""
@@ -206,7 +227,7 @@ class Simulation(TracedWorld):
         config = NodeConfig(
             node,
             self._initial_voters,
-            "sim",
+            _CLUSTER,
             options.election_timeout_ms,
             options.heartbeat_ms,
             Settings(MAX_JOB_BYTES, options.session_timeout_ms),
@@ -242,7 +263,7 @@ class Simulation(TracedWorld):
             self.note(f"node {node} cannot start: {error!r}")
             self.disks[node].exit()
             if isinstance(error, Interrupted) and error.power:
-                self._lose_power(node)
+                self.lose_power(node)
             self.start_later(node, 500)
             return
         self.note(f"node {node} started: {'; '.join(note.text for note in process.opened.notes)}")
@@ -256,7 +277,7 @@ class Simulation(TracedWorld):
     def trace_hash(self) -> str:
         """Return a hash of all events and committed entries."""
         digest = self._hash.copy()
-        for entry in self.checks.committed:
+        for entry in self.checks.new_entries:
             digest.update(b"%d %d %b" % (entry.index, entry.time_ms, entry.data))
         return digest.hexdigest()
 
@@ -290,9 +311,10 @@ class Simulation(TracedWorld):
         disk.exit()
         disk.clear_faults()
         if power:
-            self._lose_power(node)
+            self.lose_power(node)
 
-    def _lose_power(self, node: int) -> None:
+    def lose_power(self, node: int) -> None:
+        """Reboot the machine of a node that is not running."""
         self._boots[node] += 1
         survival_rate = self.options.survival_rate
         self.disks[node].crash(lambda path, sector: self.random.random() < survival_rate)

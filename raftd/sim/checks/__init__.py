@@ -4,9 +4,10 @@ The checker independently tracks each node's durable data, the committed entries
 according to the model. Most checks run after every process step. Full state comparisons are
 expensive, so they run less often.
 
-Read `records.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and `log_time.py`
-check consensus, and `states.py`, `compare.py`, `bodies.py`, `waits.py` and `access.py` check the
-queue. `convergence.py`, `history.py`, `full_disks.py` and `damaged_jobs.py` run at the end.
+Read `records.py`, `by_index.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and
+`log_time.py` check consensus, and `states.py`, `compare.py`, `bodies.py`, `waits.py` and
+`access.py` check the queue. `convergence.py`, `history.py`, `full_disks.py` and `damaged_jobs.py`
+run at the end.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class Checks(RunRecord):
             )
         else:
             require(
-                index <= len(self.committed),
+                index <= self.committed.last_index,
                 "I14",
                 f"entry {index} is acknowledged but not committed",
             )

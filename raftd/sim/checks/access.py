@@ -21,7 +21,7 @@ _OPERATE_DENIED = Grant(Right.OPERATE, "*", is_denied=True)
 def check_access(run: RunRecord, machine: StateMachine, effects: Effects, node: int) -> None:
     """Check the refusals of the entry that was just applied, and the resulting users."""
     index, users = machine.applied_index, machine.access.users
-    expected = run.expected_users[index - 1]
+    expected = run.expected_users[index]
     if not users and not expected:
         return
     place = f"entry {index} on node {node}"
@@ -31,7 +31,7 @@ def check_access(run: RunRecord, machine: StateMachine, effects: Effects, node: 
         f"no operator can log in after {place}",
     )
     replies = msgspec.msgpack.decode(msgspec.msgpack.encode(effects.replies))
-    expected_replies = [msgspec.msgpack.decode(reply) for reply in run.expected_replies[index - 1]]
+    expected_replies = [msgspec.msgpack.decode(reply) for reply in run.expected_replies[index]]
     for invariant, tag in (("I34", NOT_AUTHORIZED), ("I35", OVER_QUOTA)):
         require(
             _select(replies, tag) == _select(expected_replies, tag),

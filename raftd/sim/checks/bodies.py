@@ -101,7 +101,7 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
     def checked_give_up(numbers: list[int]) -> None:
         last_index = process.node.raft.log.commit_index
         require(
-            len(run.committed) > last_index,
+            run.committed.last_index > last_index,
             "I56",
             f"node {node} gave up body files although no entry was committed without it",
         )

@@ -29,7 +29,7 @@ from raftd.sim.checks.full_disks import check_full_disks
 from raftd.sim.checks.limits import check_drains
 from raftd.sim.checks.states import compare_states
 from raftd.sim.environment.process import Process
-from raftd.sim.model.queue import RESERVE, Model
+from raftd.sim.model.queue import RESERVE
 from raftd.sim.simulation import Simulation
 from raftd.wire.peer import PeerMessage
 
@@ -374,7 +374,7 @@ class ConvergenceCheck:
 
     def _are_all_caught_up(self) -> bool:
         applied = {process.node.machine.applied_index for process in self._alive.values()}
-        return applied == {len(self._sim.checks.committed)}
+        return applied == {self._sim.checks.committed.last_index}
 
     def _no_timer_is_due(self) -> bool:
         leader = next(
@@ -482,11 +482,9 @@ class ConvergenceCheck:
             history.LogEntry(
                 entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
             )
-            for entry in checks.committed
+            for entry in checks.new_entries
         ]
-        verdict = history.check(
-            entries, self._sim.calls, Model(msgspec.structs.asdict(checks.costs)), checks.withheld
-        )
+        verdict = history.check(entries, self._sim.calls, self._sim.create_model(), checks.withheld)
         if verdict.problems:
             raise Violation(f"history check failed: {verdict.problems[0]}")
         if not verdict.is_conclusive:

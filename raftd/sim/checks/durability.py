@@ -62,12 +62,13 @@ def check_recovery(run: RunRecord, process: Process, record: ProcessRecord) -> N
     )
     node.incarnation = incarnation
     if node.acknowledged_index:
-        expected_hash = node.durable[node.acknowledged_index - 1][1]
+        expected_hash = node.durable[node.acknowledged_index][1]
         # A snapshot at or after this index covers every committed entry up to the index.
         # Uncommitted entries may have been replaced.
-        kept = opened.base.index >= node.acknowledged_index or record.prefix_hashes[
-            node.acknowledged_index - 1 : node.acknowledged_index
-        ] == [expected_hash]
+        kept = (
+            opened.base.index >= node.acknowledged_index
+            or record.prefix_hashes.get(node.acknowledged_index) == expected_hash
+        )
         if (
             not kept
             and opened.identity.uncertain
@@ -79,11 +80,8 @@ def check_recovery(run: RunRecord, process: Process, record: ProcessRecord) -> N
             "I8",
             f"node {process.node_id} has lost acknowledged entry {node.acknowledged_index}",
         )
-    node.durable = [
-        (entry.term, prefix_hash)
-        for entry, prefix_hash in zip(record.entries, record.prefix_hashes, strict=True)
-    ]
-    node.acknowledged_index = min(node.acknowledged_index, len(node.durable))
+    node.durable = record.list_entry_ids()
+    node.acknowledged_index = min(node.acknowledged_index, node.durable.last_index)
     node.durable_term = opened.identity.term
     node.durable_vote = (opened.identity.term, opened.identity.voted_for)
 
@@ -93,10 +91,10 @@ def check_recovered_tail(
 ) -> None:
     """If the entry that the node may have lost was committed, check that it is durable again."""
     node.uncertain_entry = None
-    if run.committed_hashes[index - 1 : index] == [prefix_hash]:
-        durable_hashes = [durable for _, durable in node.durable[index - 1 : index]]
+    if run.committed_hashes.get(index) == prefix_hash:
+        durable = node.durable.get(index)
         require(
-            durable_hashes == [prefix_hash],
+            durable is not None and durable[1] == prefix_hash,
             "I7",
             f"node {process.node_id} has not recovered committed entry {index}",
         )
@@ -114,14 +112,14 @@ def check_message(run: RunRecord, process: Process, to: int, message: PeerMessag
                 # The entries that this message acknowledges may have been replaced since it was
                 # created.
                 require(
-                    len(node.durable) >= message.index,
+                    node.durable.last_index >= message.index,
                     "I8",
                     f"node {process.node_id} acknowledged non-durable entry {message.index}",
                 )
-            elif len(record.prefix_hashes) >= message.index:
+            elif record.prefix_hashes.last_index >= message.index:
                 entry_id = record.entry_id(message.index)
                 require(
-                    node.durable[message.index - 1 : message.index] == [entry_id],
+                    node.durable.get(message.index) == entry_id,
                     "I8",
                     f"node {process.node_id} acknowledged non-durable entry {message.index}",
                 )
@@ -218,7 +216,7 @@ def _check_log_file(run: RunRecord, process: Process, index: int) -> None:
     base_index, entries = _read_durable_entries(run, node)
     position = index - base_index - 1
     require(
-        position < 0 or entries[position : position + 1] == record.entries[index - 1 : index],
+        position < 0 or entries[position : position + 1] == [record.entries[index]],
         "I8",
         f"node {node} acknowledged entry {index}, "
         f"but only {base_index + len(entries)} entries are on disk",
@@ -239,8 +237,8 @@ def write_completed(run: RunRecord, node_id: int, persist: Persist) -> None:
         node.durable_vote = (state.term, state.voted_for)
     if persist.entries:
         first = persist.entries[0].index
-        del node.durable[first - 1 :]
-        before = node.durable[-1][1] if node.durable else 0
+        node.durable.truncate(first - 1)
+        before = node.durable.last[1]
         for entry in persist.entries:
             before = extend_hash(before, entry)
             node.durable.append((entry.term, before))

@@ -130,7 +130,7 @@ def _has_recovered(sim: Simulation, node_id: int) -> bool:
     # Below feature level 8, low memory is reported as low disk space.
     is_memory_low = any(process.node.raft.is_low_on_memory for process in sim.running.values())
     return (
-        node.machine.applied_index == len(sim.checks.committed)
+        node.machine.applied_index == sim.checks.committed.last_index
         and node.is_gateway_open
         and not node.is_disk_full
         and (is_memory_low or not node.machine.is_disk_space_low)

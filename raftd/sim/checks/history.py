@@ -143,18 +143,18 @@ def check(
 ) -> Verdict:
     """Find replies and applied commands that are lost, unrequested, out of order or wrong.
 
-    `model` is required if the entry budgets differ from the defaults.
+    `model` is required if the entry budgets differ from the defaults, or the cluster is aged.
     """
     calls = list(calls)
     verdict = Verdict([], len(calls), sum(call.replied_at is None for call in calls))
     problems = verdict.problems
+    model = model or Model()
     problems += [
         f"lost: the log has entry {entry.index} at position {position}"
-        for position, entry in enumerate(entries, 1)
+        for position, entry in enumerate(entries, model.index + 1)
         if entry.index != position
     ][:1]
     acknowledged = _check_order(calls, problems)
-    model = model or Model()
     replies_by_index, commands = _replay(
         model,
         entries,
@@ -342,7 +342,7 @@ def _replay(
                     _split_command(command), _split_reply(command, variant), strict=True
                 )
             ]
-    while reads and reads[-1].index <= len(entries):
+    while reads and reads[-1].index <= model.index:
         _check_read(model, reads.pop(), problems)
     problems += [
         f"lost: {read.command} received a reply at entry {read.index}, which does not exist"

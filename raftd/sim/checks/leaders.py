@@ -41,22 +41,19 @@ def check_leader(run: RunRecord, process: Process, record: ProcessRecord) -> Non
         record.leader_since = (raft.term, raft.tick_count)
         # Consider only entries that were committed in earlier terms: a resumed node may still
         # win an election for an old term.
-        known = max(
-            (index for index, term in enumerate(run.commit_terms, 1) if term < raft.term),
-            default=0,
-        )
+        terms = enumerate(run.commit_terms, run.commit_terms.first_index)
+        known = max(index for index, term in terms if term < raft.term)
         require(
-            not known
-            or record.prefix_hashes[known - 1 : known] == run.committed_hashes[known - 1 : known],
+            record.prefix_hashes.get(known) == run.committed_hashes[known],
             "I5",
             f"node {process.node_id} is leader, but its log lacks committed entry {known}",
         )
     node, configurations = process.node_id, record.configurations
-    if len(configurations) > 1 and configurations[-2].entry_index > len(run.committed):
+    if len(configurations) > 1 and configurations[-2].entry_index > run.committed.last_index:
         uncommitted = [
             logged.entry_index
             for logged in configurations
-            if logged.entry_index > len(run.committed)
+            if logged.entry_index > run.committed.last_index
         ]
         raise Violation(f"I10: leader {node} has uncommitted configurations {uncommitted}")
     for peer, progress in raft.progress.items():

@@ -32,13 +32,17 @@ def _is_valid_transition(before: Configuration, after: Configuration) -> bool:
 def init_from_snapshot(run: RunRecord, record: ProcessRecord, node: int, base: Base) -> None:
     """Initialize a process's record from its snapshot, which must be committed."""
     index = base.index
-    known = run.committed[index - 1].term if 0 < index <= len(run.committed) else 0
+    if not index:
+        record.configurations = run.configurations[:1]
+        return
+    known = run.committed.get(index)
     require(
-        known == base.term,
+        known is not None and known.term == base.term,
         "I14",
         f"node {node} has a snapshot of uncommitted entry {index} from term {base.term}",
     )
-    record.entries, record.prefix_hashes = run.committed[:index], run.committed_hashes[:index]
+    record.entries = run.committed.copy_up_to(index)
+    record.prefix_hashes = run.committed_hashes.copy_up_to(index)
     record.configurations = [logged for logged in run.configurations if logged.entry_index <= index]
     record.applied_index = record.commit_index = index
 
@@ -46,10 +50,10 @@ def init_from_snapshot(run: RunRecord, record: ProcessRecord, node: int, base: B
 def log_changed(run: RunRecord, process: Process, record: ProcessRecord) -> None:
     """Check a truncation or an append, and update the recorded log."""
     log = process.node.raft.log
-    kept = min(len(record.entries), log.last_index)
-    while kept > log.evicted_index and log.entry(kept) is not record.entries[kept - 1]:
+    kept = min(record.entries.last_index, log.last_index)
+    while kept > log.evicted_index and log.entry(kept) is not record.entries[kept]:
         kept -= 1
-    if kept < len(record.entries):
+    if kept < record.entries.last_index:
         raft = process.node.raft
         require(
             not (
@@ -65,7 +69,8 @@ def log_changed(run: RunRecord, process: Process, record: ProcessRecord) -> None
             "I14",
             f"node {process.node_id} removed committed entries after index {kept}",
         )
-        del record.entries[kept:], record.prefix_hashes[kept:]
+        record.entries.truncate(kept)
+        record.prefix_hashes.truncate(kept)
         while record.configurations[-1].entry_index > kept:
             record.configurations.pop()
         node = run.nodes[process.node_id]
@@ -76,13 +81,12 @@ def log_changed(run: RunRecord, process: Process, record: ProcessRecord) -> None
 
 def entry_appended(run: RunRecord, record: ProcessRecord, entry: Entry) -> None:
     """Check a new entry against its predecessor and against the logs of other nodes."""
-    last = record.entries[-1] if record.entries else None
     require(
-        last is None or entry.time_ms >= last.time_ms,
+        entry.time_ms >= record.entries.last.time_ms,
         "I9",
         f"log time decreased at entry {entry.index}",
     )
-    prefix_hash = extend_hash(record.prefix_hashes[-1] if record.prefix_hashes else 0, entry)
+    prefix_hash = extend_hash(record.prefix_hashes.last, entry)
     known = run.hashes_by_position.setdefault((entry.index, entry.term), prefix_hash)
     require(
         known == prefix_hash,
@@ -105,16 +109,16 @@ def entry_appended(run: RunRecord, record: ProcessRecord, entry: Entry) -> None:
 def commit_advanced(run: RunRecord, process: Process, record: ProcessRecord) -> None:
     """Check that newly committed entries are durable on a quorum, and apply them to the model."""
     commit = process.node.raft.log.commit_index
-    known = len(run.committed)
+    known = run.committed.last_index
     require(
-        not known or record.prefix_hashes[known - 1] == run.committed_hashes[known - 1],
+        record.prefix_hashes[known] == run.committed_hashes[known],
         "I6",
         f"node {process.node_id} committed a conflicting entry at index {known}",
     )
     replicas = [
         node
         for node, node_record in run.nodes.items()
-        if node_record.durable[commit - 1 : commit] == [record.entry_id(commit)]
+        if node_record.durable.get(commit) == record.entry_id(commit)
     ]
     # A configuration is in effect as soon as it is appended, so the leader may have used this
     # entry's configuration or any later one to commit it.
@@ -133,11 +137,11 @@ def commit_advanced(run: RunRecord, process: Process, record: ProcessRecord) -> 
         f"entry {commit} is committed, but durable only on nodes {replicas}",
     )
     for index in range(known + 1, commit + 1):
-        entry = record.entries[index - 1]
+        entry = record.entries[index]
         run.committed.append(entry)
         if entry.kind is EntryKind.CONFIG:
             run.configurations.append(LoggedConfiguration(index, decode(entry.data)))
-        run.committed_hashes.append(record.prefix_hashes[index - 1])
+        run.committed_hashes.append(record.prefix_hashes[index])
         run.commit_terms.append(process.node.raft.term)
         before = run.model.steps
         replies = run.model.apply_entry(

@@ -2,6 +2,9 @@
 
 The *prefix hash* of an entry is a checksum of the log up to and including that entry. Two logs with
 the same prefix hash at an index are identical up to that index.
+
+Each recorded log begins with a placeholder: entry 0, or the last entry before the run if the
+cluster is aged.
 """
 
 from __future__ import annotations
@@ -10,14 +13,15 @@ from collections.abc import Collection
 from typing import NamedTuple
 from zlib import crc32
 
-import msgspec
-
 from raftd.jobs.budget import Costs
 from raftd.jobs.model import StoredBody
 from raftd.raft.messages import (
     Configuration,
     Entry,
+    EntryKind,
 )
+from raftd.raft.ready import NO_BASE, Base
+from raftd.sim.checks.by_index import ByIndex
 from raftd.sim.environment.disk import Disk
 from raftd.sim.environment.process import Process
 from raftd.sim.model.queue import Model
@@ -41,6 +45,10 @@ def extend_hash(before: int, entry: Entry) -> int:
     return crc32(entry.data, crc32(head, before))
 
 
+def _create_placeholder(base: Base) -> Entry:
+    return Entry(base.term, base.index, base.time_ms, EntryKind.NOOP, b"")
+
+
 class LoggedConfiguration(NamedTuple):
     """A configuration and the index of its entry."""
 
@@ -58,7 +66,7 @@ class NodeRecord:
 
     def __init__(self) -> None:
         #: Term and prefix hash of each entry reported as durable.
-        self.durable: list[tuple[int, int]] = []
+        self.durable = ByIndex(0, [(0, 0)])
         self.durable_term = 0
         #: The candidate that this node voted for, by term.
         self.voted: dict[int, int] = {}
@@ -77,8 +85,8 @@ class ProcessRecord:
     """Recorded state of a process."""
 
     def __init__(self) -> None:
-        self.entries: list[Entry] = []
-        self.prefix_hashes: list[int] = []
+        self.entries = ByIndex(0, [_create_placeholder(NO_BASE)])
+        self.prefix_hashes = ByIndex(0, [0])
         #: Term in which this process is leader, and the tick at which it was elected.
         self.leader_since: tuple[int, int] | None = None
         self.commit_index = 0
@@ -99,18 +107,29 @@ class ProcessRecord:
 
     def entry_id(self, index: int) -> tuple[int, int]:
         """Return the term and the prefix hash of an entry."""
-        return self.entries[index - 1].term, self.prefix_hashes[index - 1]
+        return self.entries[index].term, self.prefix_hashes[index]
+
+    def list_entry_ids(self) -> ByIndex[tuple[int, int]]:
+        """Return the term and the prefix hash of each entry."""
+        terms = (entry.term for entry in self.entries)
+        return ByIndex(self.entries.first_index, zip(terms, self.prefix_hashes, strict=True))
 
 
 class RunRecord:
-    """Recorded state of the whole cluster during one run."""
+    """Recorded state of the whole cluster during one run, whose first entry follows `base`."""
 
     def __init__(
-        self, disks: dict[int, Disk], voters: Collection[int], election_ticks: int, costs: Costs
+        self,
+        disks: dict[int, Disk],
+        voters: Collection[int],
+        election_ticks: int,
+        costs: Costs,
+        model: Model,
+        base: Base,
     ) -> None:
-        self.committed: list[Entry] = []
+        self.committed = ByIndex(base.index, [_create_placeholder(base)])
         self.costs = costs
-        self.model = Model(msgspec.structs.asdict(costs))
+        self.model = model
         #: The highest index acknowledged to a client.
         self.acknowledged = 0
         #: Upper bound on the election timeout, including any extension for slow votes.
@@ -126,22 +145,22 @@ class RunRecord:
         #: Leader of each term.
         self.leaders: dict[int, int] = {}
         #: Prefix hash of each committed entry.
-        self.committed_hashes: list[int] = []
+        self.committed_hashes = ByIndex(base.index, [0])
         #: Log time estimate sent with each vote, keyed by term, candidate and voter.
         self.log_time_estimates: dict[tuple[int, int, int], int | None] = {}
         #: The most advanced starting log time of any leader, and the simulated time in µs at which
         #: it was observed.
         self.highest_log_time = (0.0, 0)
         #: Term of the leader that committed each entry.
-        self.commit_terms: list[int] = []
+        self.commit_terms = ByIndex(base.index, [base.term])
         #: Prefix hash by index and term.
         self.hashes_by_position: dict[tuple[int, int], int] = {}
         #: The model's replies for each entry.
-        self.expected_replies: list[list[bytes]] = []
+        self.expected_replies = ByIndex[list[bytes]](base.index + 1)
         #: The model's step count for each entry.
-        self.expected_steps: list[int] = []
+        self.expected_steps = ByIndex[int](base.index + 1)
         #: The model's users after each entry.
-        self.expected_users: list[dict[str, User]] = []
+        self.expected_users = ByIndex[dict[str, User]](base.index + 1)
         #: Whether operators can log in with passwords and certificates.
         self.has_tls = False
         #: Number of reads completed since the last process step.
@@ -158,6 +177,11 @@ class RunRecord:
     def find_body(self, body: bytes | StoredBody) -> bytes:
         """Return the content of a body, wherever it is."""
         return self.stored_bodies[body.file, body.offset] if isinstance(body, StoredBody) else body
+
+    @property
+    def new_entries(self) -> list[Entry]:
+        """The entries that were committed during the run."""
+        return list(self.committed)[1:]
 
     @property
     def configuration(self) -> Configuration:
@@ -191,4 +215,4 @@ class RunRecord:
             else 0
         )
         newest = max(newest, *(node.configuration_index for node in self.nodes.values()))
-        return newest > len(self.committed) or bool(self.configuration.outgoing)
+        return newest > self.committed.last_index or bool(self.configuration.outgoing)

@@ -65,10 +65,10 @@ def watch_apply(run: RunRecord, process: Process) -> None:
             f"node {process.node_id} applied entry {index} after entry {record.applied_index}",
         )
         require(
-            index <= len(run.committed)
-            and record.prefix_hashes[index - 1] == run.committed_hashes[index - 1]
-            and time_ms == run.committed[index - 1].time_ms
-            and data in (b"", run.committed[index - 1].data),
+            index <= run.committed.last_index
+            and record.prefix_hashes[index] == run.committed_hashes[index]
+            and time_ms == run.committed[index].time_ms
+            and data in (b"", run.committed[index].data),
             "I6",
             f"node {process.node_id} applied an uncommitted version of entry {index}",
         )
@@ -92,16 +92,16 @@ def watch_apply(run: RunRecord, process: Process) -> None:
             "cost",
             f"entry {index} exceeded the step limit on node {process.node_id}: {steps} steps",
         )
-        expected_steps = run.expected_steps[index - 1]
+        expected_steps = run.expected_steps[index]
         require(
             steps == expected_steps,
             "cost",
             f"entry {index} took {steps} steps on node {process.node_id}, not {expected_steps}",
         )
         replies = [encode_reply(run, reply) for reply in effects.replies]
-        if replies != run.expected_replies[index - 1]:
+        if replies != run.expected_replies[index]:
             actual = [msgspec.msgpack.decode(reply) for reply in replies]
-            expected = [msgspec.msgpack.decode(reply) for reply in run.expected_replies[index - 1]]
+            expected = [msgspec.msgpack.decode(reply) for reply in run.expected_replies[index]]
             raise Violation(
                 f"I20: the replies to entry {index} on node {process.node_id} are {actual}, "
                 f"not {expected}"
@@ -162,10 +162,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
             f"node {node} installed a snapshot at index {base.index}, "
             f"but its commit index is already {record.commit_index}",
         )
-        kept = (
-            record.prefix_hashes[base.index - 1 : base.index]
-            == run.committed_hashes[base.index - 1 : base.index]
-        )
+        kept = record.prefix_hashes.get(base.index) == run.committed_hashes.get(base.index)
         require(
             not kept,
             "R29",
@@ -173,10 +170,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
         )
         installed(snapshot, base, configuration)
         init_from_snapshot(run, record, node, base)
-        run.nodes[node].durable = [
-            (entry.term, prefix_hash)
-            for entry, prefix_hash in zip(record.entries, record.prefix_hashes, strict=True)
-        ]
+        run.nodes[node].durable = record.list_entry_ids()
         run.nodes[node].acknowledged_index = base.index
         process.world.count_event("(snapshot of the leader installed)")
 
@@ -246,7 +240,7 @@ def compare_states(run: RunRecord) -> None:
             f"at entry {machine.applied_index}",
         )
         _check_memory_counts(machine, process.node_id)
-        if machine.applied_index == len(run.committed):
+        if machine.applied_index == run.committed.last_index:
             model = model or describe_model(run.model)
             _compare_with_model(run, machine, model, process.node_id)
     _compare_job_events(

@@ -37,11 +37,11 @@ def check_step(run: RunRecord, process: Process) -> None:
         record.allowed_extra_steps = 0
     log = raft.log
     entries, last_index, commit_index = record.entries, log.last_index, log.commit_index
-    if len(entries) != last_index or (
-        last_index > log.evicted_index and log.entry(last_index) is not entries[-1]
+    if entries.last_index != last_index or (
+        last_index > log.evicted_index and log.entry(last_index) is not entries.last
     ):
         log_changed(run, process, record)
-    if commit_index > len(run.committed):
+    if commit_index > run.committed.last_index:
         commit_advanced(run, process, record)
     record.commit_index = commit_index
     node, durable_index = run.nodes[process.node_id], log.durable_index

@@ -48,6 +48,8 @@ class World(ABC):
     network: SimNetwork
     #: Entry costs, which determine the duration of a step.
     costs: Costs
+    #: The minimum value of the monotonic clocks.
+    uptime_s = 0
 
     @abstractmethod
     def disk_us(self, node: int) -> int:
@@ -215,7 +217,8 @@ class Process:
         self._counted_steps = 0  # budget steps already charged as simulated time
         self._new_messages = 0  # sent messages not yet charged as simulated time
         self._is_resuming = False
-        clock: Any = NodeClock(world.scheduler, self.later, rate, random.randrange(1, 1_000_000))
+        offset_s = world.uptime_s + random.randrange(1, 1_000_000)
+        clock: Any = NodeClock(world.scheduler, self.later, rate, offset_s)
         self._tick_us = int(TICK_MS * 1000 / rate)
         owner = Identity(config.node, config.cluster, config.voters)
         self.reader = SimWorker(self)

@@ -65,6 +65,7 @@ _INJECTORS: dict[str, Callable[[Simulation, Fault], bool]] = {
     "wall clock": clocks.step_clock,
     "clock at a restart": clocks.restart_with_wrong_clocks,
     "clock of the leader": clocks.skew_leader_clock,
+    "years without power": clocks.power_off_for_years,
 }
 
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults.fault import Fault
+from raftd.sim.faults.processes import crash
 from raftd.sim.simulation import Simulation
 
 _HOUR_S = 3_600
+#: Lengths of outages in days. They exceed 2**32 ms, or end after the year 2038 or 2106, when the
+#: seconds since 1970 pass 2**31 and 2**32.
+_OUTAGE_DAYS = (50, 366, 16 * 365, 90 * 365)
 
 
 def step_clock(sim: Simulation, fault: Fault) -> bool:
@@ -43,6 +47,15 @@ def skew_leader_clock(sim: Simulation, fault: Fault) -> bool:
             sim, [leader], _HOUR_S if fault.random_values[2] & 1 else -_HOUR_S, fault.duration_ms
         )
     return leader is not None
+
+
+def power_off_for_years(sim: Simulation, fault: Fault) -> bool:
+    """Reboot all machines with their wall clocks far ahead, so that log time advances as far."""
+    for node in sim.disks:
+        if not crash(sim, node, fault.duration_ms):
+            sim.lose_power(node)
+        sim.wall_offset_s[node] += _OUTAGE_DAYS[fault.random_values[2] % 4] * 24 * _HOUR_S
+    return True
 
 
 def _set_clocks(sim: Simulation, nodes: list[int], offset_s: int, ms: int) -> None:
