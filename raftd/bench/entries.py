@@ -27,6 +27,7 @@ from raftd.jobs.state import AddressedReply
 from raftd.jobs.tracking.search import select_jobs
 from raftd.limits import (
     DEFAULT_JOB_BYTES,
+    HEARTBEAT_MS,
     MAX_ERROR_LENGTH,
     MAX_FAILED_ATTEMPTS,
     MAX_FOUND_JOBS,
@@ -51,7 +52,9 @@ _TTR_MS = 60_000
 #: Number of waiting sessions, and number of tubes watched by each.
 _WAITING_SESSIONS = 300
 _WATCHED_TUBES = 1_000
-_MAX_ENTRY_MS = 10.0
+#: The limit for an entry, so that it delays at most one heartbeat. A step costs several times more
+#: than usual in a queue of this size, whose tables exceed the processor's caches.
+_MAX_ENTRY_MS = HEARTBEAT_MS
 #: The limit for a step of a search, which is half of the longest pause that it may cause.
 _MAX_SEARCH_MS = 25.0
 _SEARCH = "search step"
@@ -106,6 +109,7 @@ class WorstCaseQueue:
         effects = self.machine.apply(self.machine.applied_index + 1, self.now_ms, data)
         seconds = time.thread_time() - before
         self.replies = effects.replies
+        assert not any(type(reply) is r.OutOfMemory for _, _, reply in self.replies)
         return seconds
 
     def open(self, node: int, incarnation: int) -> float:
@@ -606,6 +610,7 @@ def _store_large_result(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     queue.apply(c.MemoryLimit(queue.machine.kept.size_bytes * MAX_KEPT_DIVISOR, 1))
     for job in _reserve_first(queue, "tracked")[:2]:
         yield _perform(queue, operations.Delete([job], result))
+    queue.apply(c.MemoryLimit(0, 0))  # the limit would reject the puts of later benchmarks
 
 
 def _new_jobs(count: int) -> list[operations.NewJob]:

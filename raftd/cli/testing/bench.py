@@ -175,9 +175,10 @@ def bench_entries() -> None:
     """Measure how long the state machine takes to apply the largest log entry of each command.
 
     The queue holds a million jobs, arranged as the worst case for each command. The benchmark runs
-    for about a minute and requires 2 GB of memory.
+    for a few minutes and requires 2 GB of memory.
 
-    Exit with status 1 if an entry takes more than 10 ms, or a step of a search more than 25 ms.
+    Exit with status 1 if an entry takes more than 50 ms, the default heartbeat interval, or a step
+    of a search more than 25 ms.
     """
     from raftd.bench.entries import Size, measure, show
 
