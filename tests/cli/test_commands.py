@@ -41,7 +41,10 @@ def test_demo_loses_no_jobs_and_cleans_up(tmp_path, capsys):
     ]
     table = {row[0].strip(): row[1] for row in rows if len(row) == 2}
     assert table["lost"] == table["duplicated (deleted twice)"] == "0"
-    assert int(table["jobs put and acknowledged"].replace(",", "")) > 100
+    jobs = int(table["jobs put and acknowledged"].replace(",", ""))
+    assert jobs > 100
+    backlog = result.stdout.partition("draining the queue (")[2].split()[0]
+    assert int(backlog.replace(",", "")) < jobs / 5, "the workers keep up with the producers"
     assert table["of these, processed and deleted"] == table["jobs put and acknowledged"]
     assert result.stdout.count("killed the leader, node") == 2
     assert list(tmp_path.iterdir()) == []

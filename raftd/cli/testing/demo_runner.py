@@ -24,14 +24,15 @@ from raftd.testing.workload import Workload
 
 NODES = 3
 KILLS = 2
-_PRODUCERS = 9
-_WORKERS = 9
+#: A job takes a producer one round trip and a worker two. With fewer than two workers for each
+#: producer, the backlog would grow for as long as the demo runs.
+_PRODUCERS = 6
+_WORKERS = 15
 #: Seconds of load before each kill, and between the kill and the restart. The demo cannot measure
 #: interruptions that outlast the restart.
 _LOAD_BEFORE_KILL_S = 3.0
 _LOAD_AFTER_KILL_S = 4.0
-#: Jobs are put faster than they are processed, so draining can take longer than the load ran.
-_TIMEOUT_S = 60.0
+_TIMEOUT_S = 15.0
 _REFRESH_INTERVAL_S = 0.1
 _JOB_STATES = ("ready", "reserved", "delayed", "buried")
 
@@ -100,8 +101,9 @@ class Demo:
             self._load.start()
             for _ in range(KILLS):
                 self._kill_leader()
-            self._print("producers have stopped; draining the queue")
             self._load.finish_putting()
+            put, processed = self._load.counts()
+            self._print(f"producers have stopped; draining the queue ({put - processed:,} left)")
             self._wait_for(self._is_empty, "an empty queue on every node")
             self._load.finish()
             self._missing_job_count = self._count_missing_jobs()
