@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Self
 
@@ -106,9 +107,10 @@ class ProcessCluster(LocalCluster):
         super().__enter__()
         return self
 
-    def wait_for_stats(self, node: int) -> dict[str, str]:
-        """Return the statistics of a node, which may be too busy to answer the first request."""
-        return wait_for(lambda: self.stats(node), description=f"the statistics of node {node}")
+    def read_stats(self, node: int) -> dict[str, str]:
+        """Return the statistics of a running node, with a single request. Raises Closed."""
+        with closing(LineClient(self.addresses[node]["line"], tls=self.tls)) as client:
+            return client.stats()
 
     def wait_for_followers(self) -> int:
         """Wait until every running node follows the leader, and return the leader.

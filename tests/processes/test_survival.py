@@ -32,10 +32,10 @@ def test_no_job_is_lost_when_the_leader_is_killed_under_load(tmp_path, capsys):
             time.sleep(2.5)  # load with two nodes, long enough to detect a gap over the limit
             gaps.append(load.longest_gap_s(killed, time.monotonic()))
             cluster.start(leader)
-            cluster.wait_for_stats(leader)
+            cluster.client(leader).close()
         load.finish()
         missing = load.missing()
-        states = [cluster.wait_for_stats(node) for node in cluster.nodes]
+        states = [cluster.read_stats(node) for node in cluster.nodes]
     with capsys.disabled():
         doubled = load.count_duplicates()
         print(
@@ -81,7 +81,7 @@ def test_acknowledged_jobs_survive_the_failure_of_all_nodes(tmp_path, capsys):
             # a closed connection releases its jobs at once, so the next node can reserve them
             wait_for(
                 lambda node=node, count=len(reserved): (
-                    cluster.wait_for_stats(node)["current-jobs-ready"] == str(count)
+                    cluster.read_stats(node)["current-jobs-ready"] == str(count)
                 ),
                 description="the release of the jobs",
             )
@@ -236,6 +236,6 @@ def test_sigterm_stops_a_node_within_two_seconds_in_any_state(tmp_path):
         assert isinstance(cluster.client(last), LineClient)
         # stats show the entries that this node has applied
         wait_for(
-            lambda: int(cluster.wait_for_stats(last)["total-jobs"]) >= 1,
+            lambda: int(cluster.read_stats(last)["total-jobs"]) >= 1,
             description="the acknowledged job",
         )

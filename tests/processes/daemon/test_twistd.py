@@ -181,13 +181,13 @@ def test_sigusr1_toggles_drain_mode(tmp_path):
         client = cluster.client(1)
         assert client.put(b"x") == 1
         cluster.running[1].process.send_signal(signal.SIGUSR1)
-        wait_for(lambda: cluster.wait_for_stats(1)["draining"] == "true", description="draining")
+        wait_for(lambda: cluster.read_stats(1)["draining"] == "true", description="draining")
         client.send(b"put 0 0 9 1\r\na\r\n")
         assert client.read_line() == b"DRAINING"
         assert client.reserve(0) == (1, b"x")
         cluster.running[1].process.send_signal(signal.SIGUSR1)
         wait_for(
-            lambda: cluster.wait_for_stats(1)["draining"] == "false",
+            lambda: cluster.read_stats(1)["draining"] == "false",
             description="the end of the drain",
         )
         assert client.put(b"y") == 2

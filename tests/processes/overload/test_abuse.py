@@ -1,8 +1,4 @@
-"""Clients that misuse the leader of three real nodes: it must keep leadership and serve others.
-
-A busy machine can cause an election without a fault of the node, so each test has up to three
-attempts: a real defect causes an election in each of them.
-"""
+"""Clients that misuse the leader of three real nodes: it must keep leadership and serve others."""
 
 from __future__ import annotations
 
@@ -24,8 +20,10 @@ from raftd.server.limiter import RESERVED_DESCRIPTORS
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests.paths import ROOT
 from tests.processes.harness import Closed, LineClient, ProcessCluster
-from tests.processes.overload.harness import ATTEMPTS, get_role_and_term, print_result
+from tests.processes.overload.harness import Observer
 
+#: Maximum work between two ticks. One poll accepts or reads all connections that are ready.
+CROWD_WORK_MS = 100
 #: For each kind of abuse: connections, seconds, and the maximum memory growth of the leader in MB.
 #: Acknowledged puts stay in memory, so they have no limit.
 ABUSES = {
@@ -78,62 +76,43 @@ def put_with_retries(client: LineClient, body: bytes) -> int:
 @pytest.mark.parametrize("kind", ABUSES)
 def test_leader_keeps_leadership_under_abuse(tmp_path, capsys, kind):
     count, seconds, max_mb = ABUSES[kind]
-    for attempt in range(ATTEMPTS):
-        (tmp_path / str(attempt)).mkdir()
-        with ProcessCluster(tmp_path / str(attempt), 3) as cluster:
-            leader = cluster.leader()
-            wait_for(
-                lambda cluster=cluster, leader=leader: (
-                    get_role_and_term(cluster, leader)[0] == "leader"
-                ),
-                description="the first leader",
-            )
-            memory_before_mb, before = (
-                memory_mb(cluster.running[leader]),
-                get_role_and_term(cluster, leader),
-            )
-            client = cluster.client(leader)
-            abuser = start_abuse(kind, cluster.addresses[leader]["line"], count, seconds)
-            served = 0
+    with ProcessCluster(tmp_path, 3) as cluster:
+        leader = cluster.wait_for_followers()
+        client = cluster.client(leader)
+        memory_before_mb = memory_mb(cluster.running[leader])
+        served = 0
+        with (
+            Observer(cluster, leader) as observer,
+            start_abuse(kind, cluster.addresses[leader]["line"], count, seconds) as abuser,
+        ):
             while abuser.poll() is None:
                 client.ask(b"use good")
                 assert client.reserve_and_delete(put_with_retries(client, b"x"))
                 served += 1
             assert abuser.returncode == 0
             result = json.loads(abuser.communicate()[0])
-            after = get_role_and_term(cluster, leader)
-            growth_mb = memory_mb(cluster.running[leader], "VmHWM") - memory_before_mb
-        print_result(
+        growth_mb = memory_mb(cluster.running[leader], "VmHWM") - memory_before_mb
+        observer.check(
             capsys,
             f"{kind}, {count} connections, {seconds:g} s: {result}; memory grew by "
             f"{growth_mb:.0f} MB; another client completed {served} cycles",
+            CROWD_WORK_MS,
+            floods=count,
         )
-        assert max_mb is None or growth_mb < max_mb
-        if after == before:
-            break
-    else:
-        raise AssertionError(f"{kind} caused an election in each of {ATTEMPTS} attempts")
+    assert max_mb is None or growth_mb < max_mb
     assert served > 0
 
 
 @pytest.mark.load
 def test_leader_serves_64_busy_and_2000_idle_connections(tmp_path, capsys):
     idle, busy = 2_000, 64
-    for attempt in range(ATTEMPTS):
-        (tmp_path / str(attempt)).mkdir()
-        with ProcessCluster(tmp_path / str(attempt), 3) as cluster:
-            leader = cluster.leader()
-            wait_for(
-                lambda cluster=cluster, leader=leader: (
-                    get_role_and_term(cluster, leader)[0] == "leader"
-                ),
-                description="the first leader",
-            )
-            memory_before_mb, before = (
-                memory_mb(cluster.running[leader]),
-                get_role_and_term(cluster, leader),
-            )
-            idle_clients = start_abuse("idle", cluster.addresses[leader]["line"], idle, 0)
+    with ProcessCluster(tmp_path, 3) as cluster:
+        leader = cluster.wait_for_followers()
+        memory_before_mb = memory_mb(cluster.running[leader])
+        with (
+            Observer(cluster, leader) as observer,
+            start_abuse("idle", cluster.addresses[leader]["line"], idle, 0) as idle_clients,
+        ):
             assert json.loads(idle_clients.stdout.readline()) == {"answered": idle}
             with_idle = memory_mb(cluster.running[leader])
             spec = Spec([cluster.line_address(leader)], busy, 1, 200, "cycle", 0.5, 5.0)
@@ -149,22 +128,18 @@ def test_leader_serves_64_busy_and_2000_idle_connections(tmp_path, capsys):
                 timeout=60,
             )
             result = msgspec.json.decode(load.stdout, type=LoadResult)
-            stats = cluster.wait_for_stats(leader)
-            after = get_role_and_term(cluster, leader)
+            stats = cluster.read_stats(leader)
             idle_clients.communicate(timeout=30)
         cycles = sum(result.latencies.values()) / result.seconds
-        print_result(
+        observer.check(
             capsys,
             f"{idle} idle connections: {memory_before_mb:.0f} MB before, {with_idle:.0f} MB with "
             f"them, {1024 * (with_idle - memory_before_mb) / idle:.1f} KB each; "
             f"{busy} busy connections: {cycles:,.0f} cycles/s",
+            CROWD_WORK_MS,
         )
-        assert int(stats["current-connections"]) >= idle
-        assert (with_idle - memory_before_mb) * 1024 / idle < 64
-        if after == before:
-            break
-    else:
-        raise AssertionError(f"an election in each of {ATTEMPTS} attempts")
+    assert int(stats["current-connections"]) >= idle
+    assert (with_idle - memory_before_mb) * 1024 / idle < 64
     assert cycles > 0
 
 

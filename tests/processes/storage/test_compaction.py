@@ -145,7 +145,7 @@ def test_killed_snapshot_process_causes_a_warning_and_an_orphaned_one_exits(tmp_
         cluster.start(1)
         # the reply means that all earlier entries are applied
         last = cluster.client(1).put(b"after that")
-        assert int(cluster.wait_for_stats(1)["current-jobs-ready"]) == last
+        assert int(cluster.read_stats(1)["current-jobs-ready"]) == last
 
 
 def _is_zombie(pid: int) -> bool:

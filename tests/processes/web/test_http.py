@@ -210,7 +210,7 @@ def test_1000_slow_clients_do_not_cause_an_election(tmp_path, capsys):
     """Half of them send single bytes, the others do not read the reply."""
     with ProcessCluster(tmp_path, 3) as cluster:
         leader = cluster.leader()
-        term = cluster.wait_for_stats(leader)["term"]
+        term = cluster.read_stats(leader)["term"]
         slow = [
             socket.create_connection(cluster.address(leader, "http"), timeout=10)
             for _ in range(1_000)
@@ -232,7 +232,7 @@ def test_1000_slow_clients_do_not_cause_an_election(tmp_path, capsys):
                 assert client.delete(client.put(b"good"))
                 assert get(cluster, leader, "/healthz")[0] == 200
                 served += 1
-            stats = cluster.wait_for_stats(leader)
+            stats = cluster.read_stats(leader)
             assert (stats["leader"], stats["term"]) == (str(leader), term)
             slow_senders = [connection for number, connection in enumerate(slow) if number % 2 == 0]
             assert all(b"408" in connection.recv(1 << 16) for connection in slow_senders)

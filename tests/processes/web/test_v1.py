@@ -87,19 +87,19 @@ def test_job_stays_reserved_only_if_the_reply_was_sent(tmp_path):
         client = ApiClient(cluster, 1)
         connection = open_waiting_reserve(cluster, 1, 50)
         wait_for(
-            lambda: cluster.wait_for_stats(1)["current-waiting"] == "1",
+            lambda: cluster.read_stats(1)["current-waiting"] == "1",
             description="a waiting client",
         )
         connection.close()
         wait_for(
-            lambda: cluster.wait_for_stats(1)["current-waiting"] == "0",
+            lambda: cluster.read_stats(1)["current-waiting"] == "0",
             description="the end of the wait",
         )
         client.put("x")
         with open_waiting_reserve(cluster, 1, 5) as connection:
             assert b'"body":"x"' in connection.recv(65_536)
         wait_for(
-            lambda: not cluster.wait_for_stats(1)["current-waiting"].strip("0"),
+            lambda: not cluster.read_stats(1)["current-waiting"].strip("0"),
             description="the end of its session",
         )
         assert client.reserve() == []  # still reserved after the close
@@ -151,7 +151,7 @@ def test_requests_pipelined_after_a_waiting_reserve_are_dropped(tmp_path):
         before = get_metrics(cluster, 1)["process_resident_memory_bytes", ()]
         eager = open_waiting_reserve(cluster, 1, 50)
         wait_for(
-            lambda: cluster.wait_for_stats(1)["current-waiting"] == "1",
+            lambda: cluster.read_stats(1)["current-waiting"] == "1",
             description="a waiting client",
         )
         eager.sendall(b"GET /v1/stats HTTP/1.1\r\nHost: x\r\n\r\n" * 2_000)
@@ -160,13 +160,13 @@ def test_requests_pipelined_after_a_waiting_reserve_are_dropped(tmp_path):
         assert response.count(b"HTTP/1.1 200") == 1
         flooding = open_waiting_reserve(cluster, 1, 50)
         wait_for(
-            lambda: cluster.wait_for_stats(1)["current-waiting"] == "1",
+            lambda: cluster.read_stats(1)["current-waiting"] == "1",
             description="a waiting client",
         )
         with pytest.raises(OSError):  # noqa: PT011 - a reset or a broken pipe
             flooding.sendall(b"x" * 100_000_000)
         wait_for(
-            lambda: cluster.wait_for_stats(1)["current-waiting"] == "0",
+            lambda: cluster.read_stats(1)["current-waiting"] == "0",
             description="the end of the wait",
         )
         assert get_metrics(cluster, 1)["process_resident_memory_bytes", ()] < before + (20 << 20)
@@ -197,7 +197,7 @@ def test_waiting_reserve_gets_a_reply_when_the_node_stops(tmp_path):
         cluster.leader()
         connection = open_waiting_reserve(cluster, 1, 50)
         wait_for(
-            lambda: cluster.wait_for_stats(1)["current-waiting"] == "1",
+            lambda: cluster.read_stats(1)["current-waiting"] == "1",
             description="a waiting client",
         )
         cluster.running[1].process.send_signal(signal.SIGTERM)
@@ -272,7 +272,7 @@ def _can_put(cluster: ProcessCluster) -> bool:
 def test_2000_waiting_reserves_do_not_cause_an_election(tmp_path, capsys):
     with ProcessCluster(tmp_path, 3) as cluster:
         leader = cluster.leader()
-        term = cluster.wait_for_stats(leader)["term"]
+        term = cluster.read_stats(leader)["term"]
         follower = leader % 3 + 1
         connections = [
             open_waiting_reserve(cluster, (leader, follower)[number % 2], 50)
@@ -280,10 +280,7 @@ def test_2000_waiting_reserves_do_not_cause_an_election(tmp_path, capsys):
         ]
         wait_for(
             lambda: (
-                sum(
-                    int(cluster.wait_for_stats(node)["current-waiting"])
-                    for node in (leader, follower)
-                )
+                sum(int(cluster.read_stats(node)["current-waiting"]) for node in (leader, follower))
                 == 2_000
             ),
             description="all waiting",
@@ -309,13 +306,12 @@ def test_2000_waiting_reserves_do_not_cause_an_election(tmp_path, capsys):
         assert bodies == {f"job {number}" for number in range(200)}
         wait_for(
             lambda: all(
-                cluster.wait_for_stats(node)["current-waiting"] == "0"
-                for node in (leader, follower)
+                cluster.read_stats(node)["current-waiting"] == "0" for node in (leader, follower)
             ),
             description="the end of the wait",
             timeout_s=30,
         )
-        assert cluster.wait_for_stats(leader)["term"] == term
+        assert cluster.read_stats(leader)["term"] == term
         client.put("last")
         assert [job["body"] for job in client.reserve()] == ["last"]
     with capsys.disabled():

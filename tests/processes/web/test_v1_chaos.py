@@ -151,7 +151,7 @@ def test_http_jobs_are_processed_exactly_once_while_nodes_are_killed(tmp_path, c
             kills += 1
             stop_putting.wait(choose.uniform(0.2, 1.5))
             cluster.start(victim)
-            cluster.wait_for_stats(victim)
+            cluster.client(victim).close()
             stop_putting.wait(choose.uniform(0.5, 2))
         stop_putting.set()
         for producer in producers:
@@ -160,7 +160,7 @@ def test_http_jobs_are_processed_exactly_once_while_nodes_are_killed(tmp_path, c
         stop_working.set()
         for worker in workers:
             worker.join(60)
-        stats = cluster.wait_for_stats(cluster.leader())
+        stats = cluster.read_stats(cluster.leader())
     assert [client.error for client in (*producers, *workers) if client.error is not None] == []
     put_ids = {
         f"{key} job {place}": id
@@ -184,5 +184,5 @@ def test_http_jobs_are_processed_exactly_once_while_nodes_are_killed(tmp_path, c
 
 
 def _is_empty(cluster: ProcessCluster) -> bool:
-    stats = cluster.wait_for_stats(cluster.leader())
+    stats = cluster.read_stats(cluster.leader())
     return stats["current-jobs-ready"] == stats["current-jobs-reserved"] == "0"
