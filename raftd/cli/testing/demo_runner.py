@@ -134,6 +134,7 @@ class Demo:
         self._kills.append(Kill(leader, successor, interruption_s))
         self._print(f"no put was acknowledged for {interruption_s:.2f} s; restarting node {leader}")
         self._cluster.start(leader)
+        wait_for(lambda: self._cluster.stats(leader), description=f"node {leader} to start")
         self._wait_for(lambda: self._has_caught_up(leader), f"node {leader} to catch up")
         self._print(f"node {leader} has caught up")
 
