@@ -89,7 +89,10 @@ class Observer:
         """
         status, stats_ms = get_status(self._cluster, self._node), self._stats_ms.result()
         factor = max(self._slowness, slowness())
-        max_work_ms, max_stats_ms = work_ms * factor, floods * CLIENT_SHARE_MS + _STATS_MS * factor
+        max_work_ms, max_stats_ms = (
+            work_ms * factor,
+            (_STATS_MS + floods * CLIENT_SHARE_MS) * factor,
+        )
         stalls = sum(
             count - self._stalls[node] for node, count in _count_stalls(self._cluster).items()
         )

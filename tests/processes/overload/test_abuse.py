@@ -5,8 +5,11 @@ from __future__ import annotations
 import http.client
 import json
 import resource
+import signal
+import socket
 import subprocess
 import sys
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
@@ -20,7 +23,7 @@ from raftd.server.limiter import RESERVED_DESCRIPTORS
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests.paths import ROOT
 from tests.processes.harness import Closed, LineClient, ProcessCluster
-from tests.processes.overload.harness import Observer
+from tests.processes.overload.harness import Observer, print_result
 
 #: Maximum work between two ticks. One poll accepts or reads all connections that are ready.
 CROWD_WORK_MS = 100
@@ -141,6 +144,36 @@ def test_leader_serves_64_busy_and_2000_idle_connections(tmp_path, capsys):
     assert int(stats["current-connections"]) >= idle
     assert (with_idle - memory_before_mb) * 1024 / idle < 64
     assert cycles > 0
+
+
+def discard_received(connections: list[socket.socket]) -> int:
+    """Read the bytes that have arrived, and return their number."""
+    total = 0
+    for connection in connections:
+        with suppress(BlockingIOError):
+            total += len(connection.recv(1 << 20, socket.MSG_DONTWAIT))
+    return total
+
+
+@pytest.mark.load
+def test_client_waits_for_few_replies_to_each_pipelining_client(tmp_path, capsys):
+    """A connection that used the budget of a whole loop iteration would get 40 replies in turn."""
+    count = 500
+    with ProcessCluster(tmp_path, 1) as cluster, ExitStack() as stack:
+        client, address = cluster.client(1), cluster.line_address(1)
+        others = [stack.enter_context(socket.create_connection(address)) for _ in range(count)]
+        wait_for(lambda: int(client.stats()["current-connections"]) > count)
+        # The node must not answer the first connections before the last ones have sent.
+        cluster.running[1].process.send_signal(signal.SIGSTOP)
+        for other in others:
+            other.sendall(b"stats\r\n" * 120)
+        cluster.running[1].process.send_signal(signal.SIGCONT)
+        wait_for(lambda: int(client.stats()["cmd-stats"]) > count * 120, 60)
+        discard_received(others)
+        reply_bytes = int(client.ask(b"stats").split()[1])
+        replies = discard_received(others) / reply_bytes / count
+    print_result(capsys, f"{replies:.1f} replies to each of {count} clients during one `stats`")
+    assert 0 < replies < 20
 
 
 def test_connections_over_the_descriptor_limit_are_closed(tmp_path):
