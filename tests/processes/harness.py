@@ -108,8 +108,8 @@ class ProcessCluster(LocalCluster):
         return self
 
     def read_stats(self, node: int) -> dict[str, str]:
-        """Return the statistics of a running node, with a single request. Raises Closed."""
-        with closing(LineClient(self.addresses[node]["line"], tls=self.tls)) as client:
+        """Wait until a node has started, and return its statistics. Silence is an error."""
+        with closing(self.client(node)) as client:
             return client.stats()
 
     def wait_for_followers(self) -> int:
