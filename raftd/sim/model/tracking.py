@@ -142,7 +142,8 @@ def find_outcome(model: Model, id: int, result: bytes | None) -> list[str]:
 
 def find_jobs(model: Model, search: list[Any], after: int, up_to: int) -> list[int]:
     """Return the ids of the matching jobs in (`after`, `up_to`]. The texts must be ASCII."""
-    tube, state, body, error, headers, origin, group, parent = search
+    tube, state, body, error, headers, origin, group, parent, error_kind = search
+    assert not error_kind, "kinds of errors are not modeled"
     return [
         id
         for id, job in sorted(model.jobs.items())
