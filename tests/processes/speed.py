@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 
 _ROUNDS = 5
 #: Seconds that `_work` took on the machine on which the limits were measured.
@@ -19,6 +20,13 @@ def _measure_s() -> float:
     started_s = time.thread_time()
     _work()
     return time.thread_time() - started_s
+
+
+def read_own_clock_s(pid: int) -> float:
+    """Read a clock that stops while this thread or a process waits for a processor."""
+    now_s = time.monotonic()
+    paths = (Path(f"/proc/{name}/schedstat") for name in (pid, "thread-self"))
+    return now_s - sum(int(path.read_text().split()[1]) for path in paths) / 1e9
 
 
 def slowness() -> float:
