@@ -22,6 +22,7 @@ from raftd.schema import operations
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim import mutants
 from raftd.sim.minimise import minimise
+from raftd.sim.mutants.focus import GENERAL
 from raftd.sim.plan import draw, plan
 from raftd.sim.seed import SeedRun
 from tests.storage.crashes import check_all, crash_points, snapshot_received
@@ -60,8 +61,22 @@ def test_a_seed_upgrades_a_cluster_from_the_previous_level():
     ],
 )
 def test_seeds_detect_sample_of_mutants(name):
+    assert any(run_seed(seed, name).violation for seed in range(1, 31) if draw(seed).nodes <= 5)
+
+
+@pytest.mark.load
+@pytest.mark.parametrize("name", mutants.FOCUSES)
+def test_focused_plan_fails_only_with_its_mutant(name):
     _, outcome = find_detecting_seed(name, 30)
     assert outcome is not None
+    plan = mutants.FOCUSES[name].create_plan(outcome.seed)
+    assert SeedRun(plan.options, plan.events).run().violation == ""
+
+
+@pytest.mark.load
+def test_general_plan_passes_without_a_mutant():
+    plan = GENERAL.create_plan(1)
+    assert SeedRun(plan.options, plan.events).run().violation == ""
 
 
 def find_test(path: str, name: str, *arguments: object) -> Callable[[], None]:

@@ -101,7 +101,7 @@ def sim(
         )
     console = create_console()
     if seed is not None:
-        created = simulations.create_plan(seed, auto_membership or mutant in WITH_SLOTS)
+        created = simulations.create_plan(seed, auto_membership or mutant in WITH_SLOTS, mutant)
         with simulations.apply_mutant(mutant):
             is_ok = simulations.replay(created, trace, minimise, save, console)
     elif plan is not None:

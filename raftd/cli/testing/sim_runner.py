@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 import msgspec
@@ -25,12 +25,14 @@ from raftd.sim import mutants
 from raftd.sim import plan as swarm
 from raftd.sim.auto_membership import plan as slots
 from raftd.sim.minimise import minimise
+from raftd.sim.mutants.focus import GENERAL
 from raftd.sim.plan import Event, SimOptions, SimPlan, describe
 from raftd.sim.seed import SeedOutcome, SeedRun
 
 #: Maximum number of nodes in runs with a mutant. Larger clusters are slower, but do not detect more
 #: mutants.
 _MAX_MUTANT_NODES = 5
+_MAX_MUTANT_SEED = 1 << 32
 #: Number of seeds that are submitted at a time. Each pending seed uses about 2 KiB of memory.
 _BATCH_SEEDS = 10_000
 
@@ -42,7 +44,10 @@ def apply_mutant(mutant: str | None) -> AbstractContextManager[None]:
 
 def run_seed(seed: int, mutant: str | None = None, has_slots: bool = False) -> SeedOutcome:
     """Run the simulation for `seed`, optionally with a mutant applied."""
-    plan = create_plan(seed, has_slots)
+    return _run_plan(create_plan(seed, has_slots, mutant), mutant)
+
+
+def _run_plan(plan: SimPlan, mutant: str | None) -> SeedOutcome:
     gc.disable()  # garbage collection would take about 14% of the run time
     try:
         with apply_mutant(mutant):
@@ -58,18 +63,24 @@ def find_detecting_seed(mutant: str, max_seeds: int) -> tuple[int, SeedOutcome |
 
     Return the number of runs, and the outcome of the failed run or None.
     """
-    tried, has_slots = 0, mutant in mutants.WITH_SLOTS
-    likely = mutants.LIKELY_SEEDS.get(mutant)
-    for seed in chain([likely] if likely is not None else [], range(1, 100 * max_seeds)):
-        if not has_slots and swarm.draw(seed).nodes > _MAX_MUTANT_NODES:
-            continue
-        tried += 1
-        outcome = run_seed(seed, mutant, has_slots)
+    for tried, plan in enumerate(islice(_generate_plans(mutant), max_seeds), 1):
+        outcome = _run_plan(plan, mutant)
         if outcome.violation:
             return tried, outcome
-        if tried == max_seeds:
-            break
-    return tried, None
+    return max_seeds, None
+
+
+def _generate_plans(mutant: str) -> Iterator[SimPlan]:
+    """Yield the plans to run with a mutant, starting with the most likely to detect it."""
+    has_slots = mutant in mutants.WITH_SLOTS
+    if mutant in mutants.LIKELY_SEEDS:
+        yield create_plan(mutants.LIKELY_SEEDS[mutant], has_slots, mutant)
+    elif not has_slots and mutant not in mutants.FOCUSES:
+        yield GENERAL.create_plan(1)
+    for seed in range(1, _MAX_MUTANT_SEED):
+        plan = create_plan(seed, has_slots, mutant)
+        if has_slots or plan.options.nodes <= _MAX_MUTANT_NODES:
+            yield plan
 
 
 def run_seeds(start: int, count: int, jobs: int, has_slots: bool, console: Console) -> bool:
@@ -163,8 +174,13 @@ def load_plan(path: Path) -> SimPlan:
         raise CommandRefused(f"{path} is not a valid plan: {error}") from None
 
 
-def create_plan(seed: int, has_slots: bool = False) -> SimPlan:
-    """Generate the simulation plan for a seed, with or without automatic membership."""
+def create_plan(seed: int, has_slots: bool = False, mutant: str | None = None) -> SimPlan:
+    """Generate the simulation plan for a seed, with or without automatic membership.
+
+    If `mutant` has a focus, the plan follows it.
+    """
+    if mutant in mutants.FOCUSES and not has_slots:
+        return mutants.FOCUSES[mutant].create_plan(seed)
     draw, plan = (slots.draw, slots.plan) if has_slots else (swarm.draw, swarm.plan)
     options = draw(seed)
     return SimPlan(options, plan(options))

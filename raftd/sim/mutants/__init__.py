@@ -4,8 +4,8 @@ A mutant replaces attributes of classes or modules while a simulation runs. If t
 not detect a mutant, its checks are incomplete. A failed assertion in production code also counts as
 detection.
 
-Read `registry.py` first. Each other module contains the mutants for the subject that it is named
-after.
+Read `registry.py` and `focus.py` first. Each other module contains the mutants for the subject that
+it is named after.
 """
 
 from raftd.sim.mutants import (
@@ -24,10 +24,11 @@ from raftd.sim.mutants import (
     tracking,
     workflows,
 )
-from raftd.sim.mutants.registry import BY_TESTS, LIKELY_SEEDS, MUTANTS, WITH_SLOTS, applied
+from raftd.sim.mutants.registry import BY_TESTS, FOCUSES, LIKELY_SEEDS, MUTANTS, WITH_SLOTS, applied
 
 __all__ = [
     "BY_TESTS",
+    "FOCUSES",
     "LIKELY_SEEDS",
     "MUTANTS",
     "WITH_SLOTS",

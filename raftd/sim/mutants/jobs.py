@@ -22,6 +22,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.sim.clients.session import GENERATED_OPERATIONS
+from raftd.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.sim.mutants.registry import mutant
 
 
@@ -69,7 +70,14 @@ def _run_of_puts_passes_waiting_sessions(original: Any) -> Any:
     return insert
 
 
-@mutant("run of puts ignores the time to live", placement, "_has_options", seed=29)
+@mutant(
+    "run of puts ignores the time to live",
+    placement,
+    "_has_options",
+    focus=Focus(
+        {"client use": 20, "client put": 60, "client flood": 5, "session put": 20}, policy="ttl_ms"
+    ),
+)
 def _run_of_puts_ignores_the_time_to_live(original: Any) -> Any:
     return lambda tube, put: original(Tube(tube.name), put)
 
@@ -192,7 +200,15 @@ def _buried_jobs_sorted_by_id(original: Any) -> Any:
     return replace_transition(original, bury, c.Bury)
 
 
-@mutant("deadline of a touched job not updated", JobSession, "job_touched", seed=21)
+@mutant(
+    "deadline of a touched job not updated",
+    JobSession,
+    "job_touched",
+    focus=Focus(
+        {"client put": 150, "client reserve-job": 300, "client touch": 100},
+        {"clients": 1, "pipeline": 16},
+    ),
+)
 def _deadline_of_a_touched_job_not_updated(original: Any) -> Any:
     def job_touched(self: JobSession, job: Any, before_ms: int) -> None:
         if self.deadlines is not None:
@@ -297,7 +313,12 @@ def _undeclared_tube_not_removed(original: Any) -> Any:
     return replace_transition(original, undeclare, o.Undeclare)
 
 
-@mutant("no dispatch after the concurrency falls", reservations, "reservation_ended", seed=55)
+@mutant(
+    "no dispatch after the concurrency falls",
+    reservations,
+    "reservation_ended",
+    focus=Focus(SESSION_WORK, policy="concurrency"),
+)
 def _no_dispatch_after_the_concurrency_falls(original: Any) -> Any:
     return lambda queue, tube: None
 

@@ -12,8 +12,10 @@ from raftd.jobs.model import JobEventKind, Tube
 from raftd.jobs.policies import enforcement, records, tube_expiry
 from raftd.jobs.policies.results import FinishedJobs
 from raftd.schema import commands as c
+from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.schema.operations import Replay
 from raftd.schema.policy import Policy
+from raftd.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.sim.mutants.jobs import replace_transition
 from raftd.sim.mutants.registry import mutant
 
@@ -52,7 +54,12 @@ def _backoff_of_the_next_attempt_used(original: Any) -> Any:
     return lambda self, job, attempts: original(self, job, attempts + 1)
 
 
-@mutant("default backoff does not grow", job_operations, "DEFAULT_BACKOFF", seed=8)
+@mutant(
+    "default backoff does not grow",
+    job_operations,
+    "DEFAULT_BACKOFF",
+    focus=Focus({"session put": 10, "session reserve": 250, "session finish": 250}),
+)
 def _default_backoff_does_not_grow(original: Any) -> Any:
     return Policy(backoff_ms=original.backoff_ms)
 
@@ -193,7 +200,12 @@ def _unique_key_freed_by_any_reservation(original: Any) -> Any:
     return lambda machine, job: records.free_unique_key(machine, job)
 
 
-@mutant("result of a finished job never expires", FinishedJobs, "find", seed=22)
+@mutant(
+    "result of a finished job never expires",
+    FinishedJobs,
+    "find",
+    focus=Focus(SESSION_WORK, {"level": VERSION_0_3_LEVEL}, "retain_ms"),
+)
 def _result_of_a_finished_job_never_expires(original: Any) -> Any:
     return lambda self, id, now_ms: self.jobs.get(id)
 

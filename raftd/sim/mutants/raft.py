@@ -19,10 +19,11 @@ from raftd.raft.reads import PendingReads
 from raftd.raft.reconfigure import Leadership
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftState
+from raftd.sim.mutants.focus import Focus
 from raftd.sim.mutants.registry import mutant
 
 
-@mutant("index compared before term", Log, "is_up_to_date", seed=1228020807)
+@mutant("index compared before term", Log, "is_up_to_date", focus=Focus({"fork": 8}))
 def _index_before_term(original: Any) -> Any:
     return lambda self, index, term: (index, term) >= (self.last_index, self.last_term)
 
@@ -162,7 +163,12 @@ def _old_term_committed(original: Any) -> Any:
     return advance
 
 
-@mutant("commit after the last entry of the message", Follower, "append_entries_received", seed=12)
+@mutant(
+    "commit after the last entry of the message",
+    Follower,
+    "append_entries_received",
+    focus=Focus({"fork": 8}, {"limits": {"append_bytes": 1}}),
+)
 def _commit_after_the_message(original: Any) -> Any:
     def append_entries_received(self: Follower, sender: int, message: AppendEntries) -> None:
         raft = self._raft
@@ -242,7 +248,12 @@ def _reads_served_before_the_first_commit(original: Any) -> Any:
     return property(lambda self: self.is_leader)
 
 
-@mutant("read without confirmation by a quorum", PendingReads, "take_confirmed", seed=12)
+@mutant(
+    "read without confirmation by a quorum",
+    PendingReads,
+    "take_confirmed",
+    focus=Focus({"deaf leader": 8}),
+)
 def _read_without_confirmation(original: Any) -> Any:
     return lambda self, voter_sets, rounds: original(
         self, voter_sets, {voter: self.round for voters in voter_sets for voter in voters}
@@ -296,7 +307,12 @@ def _replaced_entries_sent(original: Any) -> Any:
     return select_current
 
 
-@mutant("replaced entries applied from the disk", Log, "entries_fetched", seed=55)
+@mutant(
+    "replaced entries applied from the disk",
+    Log,
+    "entries_fetched",
+    focus=Focus({"fork": 8}, {"limits": {"log_memory_bytes": 0}}),
+)
 def _replaced_entries_applied(original: Any) -> Any:
     def entries_fetched(self: Log, fetch: Any, entries: Any) -> None:
         original(self, fetch, entries)

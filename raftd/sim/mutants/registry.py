@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from raftd.sim.mutants.focus import Focus
+
 #: Returns the replacement for an attribute, given its original value.
 Make = Callable[[Any], Any]
 
@@ -25,6 +27,8 @@ MUTANTS: dict[str, list[Patch]] = {}
 BY_TESTS: set[str] = set()
 #: Seeds to try first for hard-to-detect mutants.
 LIKELY_SEEDS: dict[str, int] = {}
+#: The plans to run instead of ordinary seeds, for mutants that few of those detect.
+FOCUSES: dict[str, Focus] = {}
 #: Mutants that are detected by runs with automatic membership.
 WITH_SLOTS: set[str] = set()
 
@@ -35,19 +39,23 @@ def mutant(
     attribute: str,
     *,
     seed: int = 0,
+    focus: Focus | None = None,
     detected_by_simulator: bool = True,
     has_slots: bool = False,
 ) -> Callable[[Make], Make]:
     """Register a mutant, or add a patch to an existing one.
 
-    `seed` is known to detect the mutant. Pass `detected_by_simulator=False` if a test detects it
-    instead, and `has_slots=True` if it requires automatic membership.
+    `seed` is known to detect the mutant, which saves time. A mutant that the first 150 seeds may
+    miss needs a `focus`. Pass `detected_by_simulator=False` if a test detects it instead, and
+    `has_slots=True` if it requires automatic membership.
     """
 
     def register(make: Make) -> Make:
         MUTANTS.setdefault(name, []).append(Patch(owner, attribute, make))
         if seed:
             LIKELY_SEEDS[name] = seed
+        if focus is not None:
+            FOCUSES[name] = focus
         if not detected_by_simulator:
             BY_TESTS.add(name)
         if has_slots:
