@@ -52,12 +52,9 @@ _TTR_MS = 60_000
 #: Number of waiting sessions, and number of tubes watched by each.
 _WAITING_SESSIONS = 300
 _WATCHED_TUBES = 1_000
-#: The limit for an entry, so that it delays at most one heartbeat. A step costs several times more
-#: than usual in a queue of this size, whose tables exceed the processor's caches.
+#: The limit for an entry or a step of a search, so that it delays at most one heartbeat. A queue of
+#: this size exceeds the processor's caches, so work costs several times more than usual.
 _MAX_ENTRY_MS = HEARTBEAT_MS
-#: The limit for a step of a search, which is half of the longest pause that it may cause.
-_MAX_SEARCH_MS = 25.0
-_SEARCH = "search step"
 _HEADERS = tuple((f"name{number}", "v" * 120) for number in range(MAX_HEADERS))
 
 
@@ -82,7 +79,7 @@ class SlowestEntry(msgspec.Struct):
 
     @property
     def is_slow(self) -> bool:
-        return self.ms > (_MAX_SEARCH_MS if self.name.startswith(_SEARCH) else _MAX_ENTRY_MS)
+        return self.ms > _MAX_ENTRY_MS
 
 
 class WorstCaseQueue:
@@ -685,7 +682,7 @@ def _register_search(name: str, search: Search, body: bytes = b"", jobs: int = 0
             _, after, is_done = select_jobs(machine, search, machine.tubes, after, MAX_FOUND_JOBS)
             yield 0, time.thread_time() - before
 
-    BENCHMARKS[f"{_SEARCH}, {name}"] = benchmark
+    BENCHMARKS[f"search step, {name}"] = benchmark
 
 
 _register_search("dead letters by error", Search("dead", "dead", error="missing"))

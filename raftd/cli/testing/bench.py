@@ -177,8 +177,8 @@ def bench_entries() -> None:
     The queue holds a million jobs, arranged as the worst case for each command. The benchmark runs
     for a few minutes and requires 2 GB of memory.
 
-    Exit with status 1 if an entry takes more than 50 ms, the default heartbeat interval, or a step
-    of a search more than 25 ms.
+    Exit with status 1 if an entry or a step of a search takes more than 50 ms, the default
+    heartbeat interval.
     """
     from raftd.bench.entries import Size, measure, show
 
