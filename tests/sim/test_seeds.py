@@ -15,7 +15,9 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from click.testing import CliRunner
 
+from raftd.cli.main import main
 from raftd.cli.testing.sim_runner import find_detecting_seed, run_seed
 from raftd.errors import CorruptionError
 from raftd.schema import operations
@@ -222,8 +224,8 @@ def test_replay_is_independent_of_hash_seed(seed):
     ],
 )
 def test_conflicting_options_are_rejected(options, reason):
-    done = subprocess.run([RAFTD, "sim", *options], capture_output=True, text=True, check=False)
-    assert (done.returncode, reason in done.stderr) == (2, True)
+    done = CliRunner().invoke(main, ["sim", *options])
+    assert (done.exit_code, reason in done.stderr) == (2, True)
 
 
 def test_minimised_plan_contains_only_necessary_events():
