@@ -11,15 +11,18 @@ from raftd.common.addresses import format_address
 from raftd.common.clock import Clock
 from raftd.config import Config
 from raftd.errors import ConfigError
+from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
 from raftd.server.auth.authentication import Authentication
 from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.reporter import EventReporter
+from raftd.server.runtime.periodic import repeat
 from raftd.server.stats import own_status
 from raftd.web.auth.authenticate import RequestAuthenticator
 from raftd.web.auth.cookies import BrowserSessions
 from raftd.web.auth.csrf import host_name
+from raftd.web.dashboard.attention import Attention
 from raftd.web.dashboard.static import DashboardFiles, find_dashboard_origins
 from raftd.web.dashboard.summary import Summary
 from raftd.web.events import Events
@@ -72,6 +75,8 @@ class WebApplication(service.MultiService):
             own_status, node, context, self._http_address(node.config.node) or ""
         )
         table = TubeTable(clock, node.history)
+        attention = Attention(node, clock)
+        repeat(clock, SAMPLE_INTERVAL_S, attention.observe_schedules).setServiceParent(self)
         sessions = BrowserSessions(clock, self._config.cluster, node.config.node)
         self._callers = RequestAuthenticator(node, clock, self.site.authentication, sessions)
         self._apis = (
@@ -84,7 +89,7 @@ class WebApplication(service.MultiService):
             DashboardFiles(dashboard, find_dashboard_origins(self._config)).handles,
             Operations(node, clock, context).handles,
             Events(node, clock, self._reporter).handles,
-            Summary(node, clock, table, self._reporter, self._http_address).handles,
+            Summary(node, clock, table, attention, self._reporter, self._http_address).handles,
         )
 
     async def _serve(self, call: HttpRequest) -> None:

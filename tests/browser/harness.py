@@ -7,6 +7,8 @@ from typing import Any
 
 from raftd.testing.local_cluster import wait_for
 
+PHONE = {"viewport": {"width": 390, "height": 780}, "has_touch": True, "is_mobile": True}
+
 
 def get_tile(page: Any, name: str) -> str:
     return (
@@ -30,3 +32,18 @@ def confirm(page: Any, text: str) -> None:
 
 def wait_for_message(page: Any, text: str) -> None:
     page.locator(".toast", has_text=text).first.wait_for()
+
+
+def find_violations(page: Any) -> list[str]:
+    """Return the serious problems of accessibility, including a page that is too wide."""
+    from axe_playwright_python.base import AXE_FILE_PATH
+
+    page.evaluate(AXE_FILE_PATH.read_text())
+    problems = [
+        f"{violation['id']}: {violation['nodes'][0]['html']}"
+        for violation in page.evaluate("axe.run()")["violations"]
+        if violation["impact"] in ("serious", "critical")
+    ]
+    # A mobile browser widens `innerWidth` to fit the content.
+    width = page.evaluate("document.documentElement.scrollWidth")
+    return problems if width <= page.viewport_size["width"] else [*problems, f"{width} pixels wide"]

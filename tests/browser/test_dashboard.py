@@ -22,13 +22,20 @@ from raftd.schema.users import ALL_TUBES, Grant, Right
 from raftd.testing.local_cluster import wait_for
 from raftd.wire import client as w
 from tests.browser.conftest import get_origin
-from tests.browser.harness import confirm, get_tile, press, wait_for_message, wait_for_tile
+from tests.browser.harness import (
+    PHONE,
+    confirm,
+    find_violations,
+    get_tile,
+    press,
+    wait_for_message,
+    wait_for_tile,
+)
 from tests.processes.harness import ProcessCluster
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
 SCRIPT = "<script>alert('body')</script><img src=x onerror=alert(1)>"
-PHONE = {"viewport": {"width": 390, "height": 780}, "has_touch": True, "is_mobile": True}
 
 
 def wait_for_expression(page: Any, expression: str) -> None:
@@ -60,6 +67,7 @@ def test_overview_shows_the_leader_on_each_node(cluster, open_page):
         page = open_page(get_origin(cluster, node))
         page.get_by_text(f"Node {leader} is the leader in term").wait_for()
         page.get_by_text("All 3 nodes are connected.").wait_for()
+        page.get_by_role("link", name="Details").click()
         picture = page.locator(".cluster-picture svg").get_attribute("aria-label")
         assert f"node {leader}: ★ leader" in picture
         assert picture.count("follower") == 2
@@ -337,9 +345,11 @@ def test_failures_of_other_nodes_are_shown(tmp_path, open_page):
         page.get_by_text("All 3 nodes are connected.").wait_for()
         cluster.kill(leader)
         page.get_by_text(f"Node {own_node} is not connected to node {leader}.").wait_for()
+        page.locator(".concerns li", has_text=f"Node {leader}").get_by_text("is down").wait_for()
         page.get_by_text(re.compile(rf"Node [^{leader}] is the leader in term")).wait_for()
         cluster.start(leader)
         page.get_by_text("All 3 nodes are connected.").wait_for()
+        page.get_by_role("link", name="Details").click()
         page.locator(".log li").nth(1).wait_for()
         # without a majority, the page reports that no leader exists
         others = [node for node in cluster.nodes if node != own_node]
@@ -440,6 +450,11 @@ def test_page_shows_only_actions_that_the_user_is_allowed(tmp_path, open_page):
         page.get_by_label("Body contains").fill("hell")
         page.get_by_text("1 job matches.").wait_for()
         assert page.get_by_role("button", name=re.compile("Cancel|Delete")).count() == 0
+        page.locator(".chart", has_text="Ready jobs").locator("svg").wait_for()
+        page.get_by_role("link", name="Overview").click()
+        page.get_by_text("This page covers the tubes that you can read.").wait_for()
+        assert page.locator("tbody th").all_inner_texts() == ["mail"]
+        page.locator(".chart", has_text="Queue depth").locator("svg").wait_for()
         page.get_by_role("link", name="Nodes").click()
         page.get_by_text("You need the right to read all tubes").wait_for()
         press(page, "Sign out")
@@ -497,8 +512,6 @@ VIEWS = ("#/", "#/tubes", "#/tube/kinds", "#/job/KIND", "#/schedules", "#/nodes"
     "options", [{}, {"color_scheme": "dark"}, PHONE], ids=["light", "dark", "phone"]
 )
 def test_pages_are_accessible_and_fit_the_screen(cluster, queue, open_page, options):
-    from axe_playwright_python.base import AXE_FILE_PATH
-
     id = queue.put("kinds", '{"a": 1}')
     queue.set_policy("kinds", {"max_attempts": 3})
     queue.set_schedule("beat", {"tube": "kinds", "body": "x", "every_s": 3600})
@@ -510,23 +523,11 @@ def test_pages_are_accessible_and_fit_the_screen(cluster, queue, open_page, opti
         wait_for_expression(
             page, "!document.querySelector('main').textContent.includes('Loading …')"
         )
-        page.evaluate(AXE_FILE_PATH.read_text())
-        result = page.evaluate("axe.run()")
-        problems += [
-            f"{view}: {violation['id']}: {violation['nodes'][0]['html']}"
-            for violation in result["violations"]
-            if violation["impact"] in ("serious", "critical")
-        ]
-        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), view
+        problems += [f"{view}: {problem}" for problem in find_violations(page)]
     page.goto(f"{get_origin(cluster, 1)}/#/tube/kinds")
     press(page, "Put a job …")
     page.locator("dialog").wait_for()
-    result = page.evaluate("axe.run()")
-    problems += [
-        f"a dialog: {violation['id']}"
-        for violation in result["violations"]
-        if violation["impact"] in ("serious", "critical")
-    ]
+    problems += [f"a dialog: {problem}" for problem in find_violations(page)]
     assert problems == []
 
 
@@ -574,6 +575,7 @@ def test_charts_show_the_values_at_the_pointer(cluster, open_page):
     chart = page.locator(".chart", has_text="Queue depth")
     legend = chart.locator(".legend")
     legend.get_by_text("ready 30").wait_for()
+    chart.scroll_into_view_if_needed()
     box = chart.locator("svg").bounding_box()
     left, right = (68 / 560 * box["width"], 554 / 560 * box["width"])  # of the plot area
     page.mouse.move(box["x"] + left + 0.45 * (right - left), box["y"] + 50)

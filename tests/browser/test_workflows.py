@@ -43,7 +43,7 @@ def test_held_group_links_to_the_job_that_blocks_it(cluster, queue, open_page):
     page = open_page(get_origin(cluster, 1), "#/tube/orders")
     wait_for_tile(page, "Blocked", "2")
     wait_for_tile(page, "Ready", "1")
-    page.get_by_text("1 group is held").wait_for()
+    page.get_by_text(f"The group “{MARKUP}” is held").wait_for()
     press(page, MARKUP)
     page.get_by_text("3 jobs match.").wait_for()
     assert page.locator(".jobs .mark", has_text="blocked").count() == 2

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from math import inf
 from typing import Any
 
 import msgspec
@@ -15,10 +14,6 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import users as g
 from raftd.schema.users import Login, Right
-from raftd.server.context import ServerContext
-from raftd.server.reporter import EventReporter
-from raftd.server.stats import own_status
-from raftd.sim.cluster import SimCluster
 from raftd.web.auth.cookies import (
     MAX_BROWSER_SESSIONS,
     MAX_SESSIONS_PER_USER,
@@ -28,89 +23,14 @@ from raftd.web.auth.cookies import (
 from raftd.web.dashboard.summary import (
     MAX_SUMMARY_STREAMS,
     STALL_TIMEOUT_S,
-    Summary,
-    Viewer,
 )
 from raftd.web.dashboard.workers import MAX_LISTED_WORKERS, WORKER_ACTIVE_MS, list_workers
-from raftd.web.v1.tube_listing import SORT_CACHE_S, TubePage, TubeTable
-from tests.node.harness import Client, follower, started
+from raftd.web.v1.tube_listing import SORT_CACHE_S, TubePage
+from tests.node.harness import Client
 from tests.node.monitoring.harness import Queue
-from tests.web.calls import FakeCall, FakeStream, begin
+from tests.web.pages import Page, newest, open_page, put, run
 
-
-@pytest.fixture(autouse=True)
-def ignore_real_time(monkeypatch):
-    """Keep a busy machine from delaying summaries: their cost is measured in real time."""
-    monkeypatch.setattr("raftd.web.dashboard.summary.MAX_PAGE_CPU_SHARE", inf)
-
-
-class Page:
-    """An open page of the dashboard on one node of a simulated cluster."""
-
-    def __init__(self, cluster: SimCluster, node: int) -> None:
-        self.cluster, self.node = cluster, cluster[node]
-        clock: Any = cluster.processes[node].store._clock
-        self.history = self.node.history
-        self.reporter = EventReporter(
-            node, ServerContext(), lambda configuration: None, lambda: None
-        )
-        self.summary = Summary(
-            self.node,
-            clock,
-            TubeTable(clock, self.history),
-            self.reporter,
-            lambda node: f"host:{node}",
-        )
-
-    def request(self, path: str, method: str = "GET", login: Login | None = None) -> FakeCall:
-        call = FakeCall(method, path, None, {})
-        call.login = login
-
-        async def handle(call):
-            assert self.summary.handles(call)
-
-        begin(call, handle)
-        return call
-
-    def open(self, path: str = "/summary", **more: Any) -> FakeStream:
-        self.request(path, **more)
-        return self.last.stream
-
-    @property
-    def last(self) -> Viewer:
-        return list(self.summary._viewers)[-1]
-
-    def sample(self) -> None:
-        for _ in self.history.sample():
-            pass
-
-
-def open_page() -> tuple[SimCluster, Page]:
-    cluster = started()
-    for node in cluster.config.voters:
-        cluster[node].statuses.get_local_status = lambda node=node: own_status(
-            cluster[node], ServerContext(), f"host:{node}"
-        )
-    return cluster, Page(cluster, follower(cluster))
-
-
-def run(cluster: SimCluster, *commands: c.Command) -> None:
-    client = Client(cluster, cluster.leader)
-    for command in commands:
-        client.submit(msgspec.structs.replace(command, session=client.session.number))
-    assert cluster.run(2_000, lambda: len(client.results) == len(commands))
-    client.session.close()
-    cluster.run(200)
-
-
-def put(cluster: SimCluster, tube: str, count: int = 1, pri: int = 1) -> None:
-    run(cluster, c.PutMany(0, tube, [operations.NewJob(pri, 0, 60_000, b"x")] * count))
-
-
-def newest(stream: FakeStream) -> dict[str, Any]:
-    *_, (_, event, data) = stream.take_events()
-    assert event == "summary"
-    return data
+pytestmark = pytest.mark.usefixtures("ignore_real_time")
 
 
 def names(summary: dict[str, Any]) -> list[str]:

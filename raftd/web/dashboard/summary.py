@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from typing import Annotated, Any
 
@@ -23,6 +23,9 @@ from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, count_stored_results
 from raftd.node.node import Node
 from raftd.server.auth.permissions import Permissions
 from raftd.server.reporter import EventReporter
+from raftd.server.runtime.slices import run_in_slices
+from raftd.web.dashboard.attention import Attention, AttentionView
+from raftd.web.dashboard.symptoms import Symptom
 from raftd.web.dashboard.workers import WorkerView, list_workers
 from raftd.web.http.routing import read_query, route
 from raftd.web.http.site import HttpRequest
@@ -55,10 +58,12 @@ STALL_TIMEOUT_S = 30.0
 
 
 class SummaryQuery(TubePage):
-    """The part of the queue on display: a list of tubes as in `/v1/tubes`, or one `tube`."""
+    """The part of the queue on display: a list of tubes as in `/v1/tubes`, or one `tube`.
+    `attention`: whether to include what needs attention."""
 
     limit: Annotated[int, msgspec.Meta(ge=0, le=200)] = 50
     tube: TubeName | None = None
+    attention: bool = False
 
 
 class NodeRow(msgspec.Struct):
@@ -107,18 +112,21 @@ class SummaryTotals(msgspec.Struct):
 
 class TubeRow(msgspec.Struct):
     """A tube. `points`: the numbers of new and removed jobs in each recent sample, or null if
-    there is no new sample. `workers` and `worker_list` are set only for a single tube."""
+    there is no new sample. `workers`, `worker_list` and `symptoms` are set only for a single
+    tube."""
 
     tube: s.TubeView
     points: list[tuple[int, int]] | None
     workers: int | None = None
     worker_list: list[WorkerView] | None = None
+    symptoms: list[Symptom] | None = None
 
 
 class SummaryView(msgspec.Struct):
     """A summary. Only users who can read all tubes get `queue`, `rates`, `nodes` and `roles`.
-    `rates`: the values of the newest sample. `pages`: the HTTP addresses of the other members, by
-    node id."""
+    `rates`: the values of the newest sample, whose number is `samples`. `pages`: the HTTP addresses
+    of the other members, by node id. `attention`: null unless it was requested and all tubes have
+    been examined."""
 
     now: str
     node: int
@@ -133,10 +141,12 @@ class SummaryView(msgspec.Struct):
     queue: SummaryTotals | None
     rates: dict[str, float | None]
     sample_s: int
+    samples: int
     tubes: list[TubeRow]
     after: str
     more: bool
     tube: TubeRow | None
+    attention: AttentionView | None
 
 
 class OverEvent(msgspec.Struct):
@@ -151,6 +161,7 @@ class Summary:
         node: Node,
         clock: Clock,
         table: TubeTable,
+        attention: Attention,
         reporter: EventReporter,
         http_address: Callable[[int], str | None],
     ) -> None:
@@ -158,6 +169,7 @@ class Summary:
         self._http_address = http_address
         self._clock = clock
         self._table = table
+        self._attention = attention
         self._viewers: dict[Viewer, None] = {}
         self._due: deque[Viewer] = deque()
         self._roles: deque[RoleView] = deque(maxlen=MAX_ROLE_CHANGES)
@@ -240,6 +252,8 @@ class Summary:
         viewer = self._due.popleft()
         if self._due:
             self._clock.callLater(0, self._update_next)
+        if viewer.is_open and viewer.view.attention:
+            self._attention.refresh(partial(self._schedule_update, self._viewers))
         if viewer.is_open and viewer.view.limit:
             self._table.refresh(self._node.machine, viewer.view.sort, partial(self._update, viewer))
         else:
@@ -247,23 +261,43 @@ class Summary:
 
     def _update(self, viewer: Viewer) -> None:
         wait_s = viewer.not_before_s - self._clock.seconds()
-        if not viewer.is_open or viewer.is_delayed:
+        if not viewer.is_open or viewer.is_pending:
             return
+        viewer.is_pending = True
         if wait_s > 0:
-            viewer.is_delayed = True
-            self._clock.callLater(wait_s, self._update_delayed, viewer)
+            self._clock.callLater(wait_s, run_in_slices, self._clock, self._send(viewer))
         else:
-            viewer.send(self._clock.seconds())
+            run_in_slices(self._clock, self._send(viewer))
 
-    def _update_delayed(self, viewer: Viewer) -> None:
-        viewer.is_delayed = False
-        if viewer.is_open:
-            viewer.send(self._clock.seconds())
+    def _send(self, viewer: Viewer) -> Iterator[None]:
+        """Send a summary in slices, and delay the next one according to the CPU time spent."""
+        spent_s, began_s = 0.0, time.thread_time()
+        try:
+            for _ in viewer.send(self._clock.seconds()):
+                spent_s += time.thread_time() - began_s
+                yield
+                began_s = time.thread_time()
+        finally:
+            viewer.is_pending = False
+        spent_s += time.thread_time() - began_s
+        viewer.not_before_s = self._clock.seconds() + spent_s / MAX_PAGE_CPU_SHARE
 
     # -- contents -------------------------------------------------------------------------------
 
-    def describe(self, viewer: Viewer) -> SummaryView:
-        """Return the dashboard summary, omitting data that the viewer may not read."""
+    def describe(self, viewer: Viewer) -> Generator[None, None, SummaryView]:
+        """Compute the dashboard summary in slices, omitting data that the viewer may not read."""
+        view, readable = viewer.view, viewer.permissions.readable
+        troubled = (yield from self._attention.select_tubes(readable)) if view.attention else None
+        page, machine = Rows([], ""), self._node.machine
+        if view.limit:
+            is_restricted = machine.access.is_enabled
+            page = yield from self._table.recent_page(
+                machine, view, readable if is_restricted else None
+            )
+        return self._describe(viewer, page, troubled)
+
+    def _describe(self, viewer: Viewer, page: Rows, troubled: list[str] | None) -> SummaryView:
+        """Return the summary. The permissions and the state may have changed between the slices."""
         node, machine, view = self._node, self._node.machine, viewer.view
         permissions = viewer.permissions
         now_ms, can_read_all = permissions.now_ms, permissions.can_read_all
@@ -274,18 +308,24 @@ class Summary:
             points = self._table.history.points(tube.name) if is_new else None
             return TubeRow(self._table.view(machine, tube, now_ms), points)
 
-        page = Rows([], "")
-        if view.limit:
-            readable = permissions.readable if machine.access.is_enabled else None
-            page = self._table.recent_page(machine, view, readable)
+        shown = [
+            tube
+            for tube in page.tubes
+            if machine.tubes.get(tube.name) is tube and permissions.can_read(tube.name)
+        ]
         selected, tube = None, machine.tubes.get(view.tube or "")
         if tube is not None and permissions.can_read(tube.name):
             selected = describe_tube(tube)
             selected.workers, selected.worker_list = list_workers(
                 machine, node.job_events, tube, with_users=permissions.is_operator
             )
-        cluster = cluster_view(node)
-        nodes = self._nodes(cluster)
+            selected.symptoms = self._attention.find_symptoms(tube, permissions)
+        cluster, statuses = cluster_view(node), self._find_statuses()
+        nodes = self._nodes(cluster, statuses)
+        polled = {row.node: statuses.get(row.node) for row in nodes if row.is_heard is not None}
+        attention = None
+        if troubled is not None:
+            attention = self._attention.describe(permissions, troubled, polled)
         rates = {
             name: None if math.isnan(value) else value
             for name, value in self._table.history.newest.items()
@@ -304,13 +344,16 @@ class Summary:
             queue=self._totals() if can_read_all else None,
             rates=rates if can_read_all else {},
             sample_s=SAMPLE_INTERVAL_S,
-            tubes=[describe_tube(tube) for tube in page.tubes],
+            samples=viewer.samples,
+            tubes=[describe_tube(tube) for tube in shown],
             after=page.after,
             more=page.more,
             tube=selected,
+            attention=attention,
         )
 
-    def _nodes(self, cluster: Cluster) -> list[NodeRow]:
+    def _find_statuses(self) -> dict[int, PeerStatusReply]:
+        """Return the statuses of this node and of the members that have replied recently."""
         node, raft = self._node, self._node.raft
         statuses: dict[int, PeerStatusReply] = {}
         if node.statuses.get_local_status is not None:
@@ -318,8 +361,11 @@ class Summary:
         for member, received in node.statuses.received.items():
             if raft.now_ms - received.at_ms < MEMBER_TIMEOUT_S * 1000:
                 statuses[member] = received.status
+        return statuses
+
+    def _nodes(self, cluster: Cluster, statuses: dict[int, PeerStatusReply]) -> list[NodeRow]:
         is_polled = self._clock.seconds() - self._polling_since_s >= FIRST_REPLY_S
-        leader = statuses.get(raft.leader)
+        leader = statuses.get(self._node.raft.leader)
 
         def describe_member(member: MemberView) -> NodeRow:
             status = statuses.get(member.node)
@@ -369,13 +415,15 @@ class Viewer(Subscriber):
         self._summary = summary
         self._updated_s = 0.0
         #: The earliest time of the next summary, which limits the page's CPU usage, and whether a
-        #: summary is scheduled for that time.
+        #: summary is scheduled or in progress.
         self.not_before_s = 0.0
-        self.is_delayed = False
+        self.is_pending = False
 
-    def send(self, clock_s: float) -> None:
+    def send(self, clock_s: float) -> Iterator[None]:
         """Send a summary, unless the client is reading too slowly. If the login is no longer valid,
         send `over` and close the stream."""
+        if not self.is_open:
+            return
         if self._is_paused:
             if clock_s - self._updated_s > STALL_TIMEOUT_S:
                 self.stream.abort()
@@ -385,6 +433,6 @@ class Viewer(Subscriber):
             self.stream.write(encode_event("over", {}))
             self.end()
         else:
-            began_s = time.perf_counter()
-            self.stream.write(encode_event("summary", self._summary.describe(self)))
-            self.not_before_s = clock_s + (time.perf_counter() - began_s) / MAX_PAGE_CPU_SHARE
+            summary = yield from self._summary.describe(self)
+            if self.is_open:
+                self.stream.write(encode_event("summary", summary))

@@ -21,9 +21,9 @@ export function spark(values = [], label, width = 96, height = 22) {
 }
 
 const WIDTH = 560;
+const COMPACT_WIDTH = 360;
 const HEIGHT = 150;
 const LEFT = 68;
-const RIGHT = WIDTH - 6;
 const TOP = 8;
 const BOTTOM = HEIGHT - 20;
 
@@ -38,7 +38,9 @@ function hover(index) {
 
 // A chart with axes. `lines`: [{ name, values, mark }], with null for unknown values. `format`
 // returns the text of a value. `step`: seconds between two points.
-export function chart(title, lines, format, step) {
+export function chart(title, lines, format, step, isCompact) {
+  const width = isCompact ? COMPACT_WIDTH : WIDTH;
+  const right = width - 6;
   const last = Math.max(...lines.map((line) => line.values.length)) - 1;
   const known = lines.flatMap((line) => line.values).filter((value) => value !== null);
   if (last < 1 || !known.length) {
@@ -46,19 +48,19 @@ export function chart(title, lines, format, step) {
       "figure",
       { class: "chart", key: title },
       h("figcaption", {}, title),
-      h("p", { class: "quiet" }, "No data yet. Recording begins when the node starts."),
+      h("p", { class: "quiet" }, "No data for this period."),
     );
   }
   const top = roundUp(Math.max(...known));
-  const x = (index) => LEFT + (index / last) * (RIGHT - LEFT);
+  const x = (index) => LEFT + (index / last) * (right - LEFT);
   const y = (value) => BOTTOM - (value / top) * (BOTTOM - TOP);
   const shown = hovered === null ? last : Math.min(hovered, last);
   const describe = (line, index) => `${line.name} ${format(line.values[index] ?? null)}`;
   const newest = lines.map((line) => describe(line, last)).join(", ");
   const moved = (event) => {
-    const { left, width } = event.currentTarget.getBoundingClientRect();
-    const place = ((event.clientX - left) / width) * WIDTH;
-    const index = Math.round(((place - LEFT) / (RIGHT - LEFT)) * last);
+    const box = event.currentTarget.getBoundingClientRect();
+    const place = ((event.clientX - box.left) / box.width) * width;
+    const index = Math.round(((place - LEFT) / (right - LEFT)) * last);
     hover(Math.max(0, Math.min(last, index)));
   };
   return h(
@@ -82,18 +84,18 @@ export function chart(title, lines, format, step) {
     h(
       "svg",
       {
-        viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
+        viewBox: `0 0 ${width} ${HEIGHT}`,
         role: "img",
         "aria-label": `${title}, now: ${newest}`,
         onpointermove: moved,
         onpointerleave: () => hover(null),
       },
       [0, top / 2, top].map((value) => [
-        h("line", { class: "grid", x1: LEFT, x2: RIGHT, y1: y(value), y2: y(value) }),
+        h("line", { class: "grid", x1: LEFT, x2: right, y1: y(value), y2: y(value) }),
         text(LEFT - 6, y(value) + 4, "end", format(value)),
       ]),
       hovered === null
-        ? [time(LEFT, "start", last * step), time(RIGHT, "end", 0)]
+        ? [time(LEFT, "start", last * step), time(right, "end", 0)]
         : [
             h("line", { class: "cursor", x1: x(shown), x2: x(shown), y1: TOP, y2: BOTTOM }),
             time(x(shown), shown < last / 2 ? "start" : "end", (last - shown) * step),
@@ -130,6 +132,7 @@ function roundUp(value) {
 
 function ago(seconds) {
   if (!seconds) return "now";
+  if (seconds >= 172_800) return `${Math.round(seconds / 86_400)} d ago`;
   if (seconds >= 7200) return `${Math.round(seconds / 3600)} h ago`;
   return seconds >= 120 ? `${Math.round(seconds / 60)} min ago` : `${Math.round(seconds)} s ago`;
 }

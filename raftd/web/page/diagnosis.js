@@ -7,18 +7,21 @@ import { count, pauseLength, plural, rate } from "./format.js";
 const WAITING_AFTER_S = 2;
 
 // `deadLetters`: the number of jobs that have moved to the dead letter tube, if it is known.
-// `groups`: the largest groups.
-export function diagnosis({ tube, workers }, policy, deadLetters, groups) {
+// `groups`: the largest groups. Findings that the tube's symptoms state are omitted.
+export function diagnosis({ tube, workers, symptoms }, policy, deadLetters, groups) {
   const { name, ready, blocked, reserved, delayed, buried, dead } = tube;
   const minute = lastMinute(name);
   const hasWorkers = workers > 0 || tube.watching > 0;
   const isWaiting = ready > 0 && tube.oldest_s > WAITING_AFTER_S;
   const isPaused = tube.pause_left_s > 0;
   const jobsAre = (number) => plural(number, "job is", "jobs are");
+  const isStated = (...kinds) => symptoms.some(({ kind }) => kinds.includes(kind));
   const findings = [];
   if (ready + blocked + delayed + reserved + buried === 0) findings.push("The tube is empty.");
   if (isPaused) findings.push(`The tube is paused ${pauseLength(tube)}.`);
-  if (ready && !hasWorkers) {
+  if (isStated("no-workers", "growing")) {
+    // The symptom names the reason for the wait.
+  } else if (ready && !hasWorkers) {
     findings.push(
       dead && ready <= dead
         ? "No workers are watching the tube. Check its dead letters."
@@ -36,7 +39,7 @@ export function diagnosis({ tube, workers }, policy, deadLetters, groups) {
   if (!ready && delayed) findings.push(`No job is ready: ${jobsAre(delayed)} delayed.`);
   if (blocked) findings.push(describeBlocked(blocked, policy));
   const held = groups.filter((group) => group.blocked_by === "held").length;
-  if (held) {
+  if (held && !isStated("held")) {
     const bound = tube.groups > groups.length ? "At least " : "";
     findings.push(
       `${bound}${plural(held, "group is", "groups are")} ` +
@@ -46,7 +49,7 @@ export function diagnosis({ tube, workers }, policy, deadLetters, groups) {
   if (!ready && !blocked && reserved) {
     findings.push(`All remaining jobs are reserved: ${plural(reserved, "job")}.`);
   }
-  if (hasWorkers && isWaiting && minute?.added > minute?.removed) {
+  if (hasWorkers && isWaiting && minute?.added > minute?.removed && !isStated("growing")) {
     findings.push(
       `The tube is growing: ${plural(minute.added, "job")} entered it in the last minute, ` +
         `${count(minute.removed)} left it.`,
@@ -58,7 +61,7 @@ export function diagnosis({ tube, workers }, policy, deadLetters, groups) {
     const letters = deadLetters ? `, which has ${plural(deadLetters, "job")} from this tube` : "";
     findings.push(`Dead jobs go to ${policy.dead_letter}${letters}: see “dead” under Jobs.`);
   }
-  return findings.length ? findings : ["Workers are processing the jobs."];
+  return findings.length || symptoms.length ? findings : ["Workers are processing the jobs."];
 }
 
 function describeBlocked(blocked, policy) {

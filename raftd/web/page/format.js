@@ -11,6 +11,9 @@ export function rate(perSecond) {
   return perSecond >= 10 ? whole.format(perSecond) : tenths.format(perSecond);
 }
 
+export const perSecond = (value) => (isUnknown(value) ? "–" : `${rate(value)}/s`);
+export const percent = (share) => (isUnknown(share) ? "–" : `${rate(share * 100)}%`);
+
 const SIZES = ["B", "KiB", "MiB", "GiB", "TiB"];
 
 export function size(bytes) {
@@ -35,6 +38,16 @@ export function span(seconds) {
 
 // A duration in its largest unit, for narrow columns.
 export const shortSpan = (seconds) => span(seconds).split(" ").slice(0, 2).join(" ");
+
+const twoDigits = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
+
+// A percentile of durations, which the node knows only to two digits.
+export function roughSpan(seconds) {
+  if (isUnknown(seconds)) return "–";
+  if (seconds < 0.995) return `${twoDigits.format(seconds * 1000)} ms`;
+  const [unit, name] = UNITS.find(([length]) => seconds >= 2 * length) ?? UNITS.at(-1);
+  return `${twoDigits.format(seconds / unit)} ${name}`;
+}
 
 export const pauseLength = (tube) => (
   tube.is_pause_endless ? "until resumed" : `for ${span(tube.pause_left_s)}`

@@ -1,11 +1,11 @@
-// Actions on jobs: on one job, on the matches of a search, and on a whole queue of a tube.
+// Actions on jobs: on one job, on the matches of a search or a kind of error, and on a whole queue.
 
 import { call, path } from "./api.js";
-import { isAllowed, openDialog, update } from "./app.js";
+import { isAllowed, openDialog, submitDialog, update } from "./app.js";
 import { count, plural } from "./format.js";
 import { h } from "./h.js";
 import { button, isReserved } from "./parts.js";
-import { describeSearch } from "./search.js";
+import { continueSearch, describeSearch, newSearch } from "./search.js";
 import { isResultTube } from "./tasks.js";
 
 // -- selected jobs ------------------------------------------------------------------------------
@@ -79,6 +79,39 @@ export function matchButtons(search) {
   const label = (verb, total) => `${verb} ${plural(total, "job")}`;
   const buttons = actionButtons(VERBS, search.matches, label, describeSearch(search));
   return buttons.some(Boolean) && h("p", { key: "actions", class: "buttons" }, buttons);
+}
+
+export function errorKindButtons(tube, kind) {
+  return isAllowed("manage", tube) && ["Replay", "Delete"].map((verb) => (
+    button(`${verb} them …`, () => findAndConfirm(verb, tube, kind), {
+      class: ACTIONS[verb].isDangerous ? "dangerous" : null,
+    })
+  ));
+}
+
+// Search first, so that the confirmation states the number of jobs.
+function findAndConfirm(verb, tube, kind) {
+  openDialog({
+    title: "Find the dead jobs with this error",
+    text: h("code", {}, kind.title),
+    verb: "Search",
+    hasSteps: true,
+    act: async (values, dialog) => {
+      const search = newSearch(tube, "dead", { kind });
+      await continueSearch(search, () => !dialog.isStopped, () => {
+        dialog.progress = `${plural(search.matches.length, "job")} found`;
+        update();
+      });
+      if (dialog.isStopped) return null;
+      if (!search.matches.length) return "No dead job has this error.";
+      const isAccepted = (job) => ACTIONS[verb].accepts(job) && isAllowed("manage", job.tube);
+      const jobs = search.matches.filter(isAccepted);
+      if (!jobs.length) return "The jobs are reserved, or you cannot manage their tube.";
+      confirmAction(verb, jobs, describeSearch(search));
+      return null;
+    },
+  });
+  submitDialog();
 }
 
 // `selection` describes the search that has found the jobs, if any.
@@ -159,7 +192,7 @@ export const queueLength = (tube, jobState) => (
 );
 
 export function queueButtons(tube, jobState) {
-  if (jobState === "reserved" || !queueLength(tube, jobState)) return null;
+  if (["reserved", "retrying"].includes(jobState) || !queueLength(tube, jobState)) return null;
   if (!isAllowed("manage", tube.name)) return null;
   const isKickable = jobState !== "ready" && !isResultTube(tube.name);
   const words = jobState === "ready" && tube.blocked ? "ready and blocked" : jobState;

@@ -2,6 +2,7 @@
 
 import { get, path } from "./api.js";
 import { isAllowed, state, update } from "./app.js";
+import { endedTable } from "./ended.js";
 import { count, moment, plural, span } from "./format.js";
 import { h } from "./h.js";
 import { matchButtons, queueButtons, queueLength, rowButtons } from "./job_actions.js";
@@ -31,15 +32,17 @@ import { BODY_BYTES, MAX_LISTED, continueSearch, newSearch } from "./search.js";
 import { describeTask, isResultTube } from "./tasks.js";
 
 const QUEUES = ["ready", "reserved", "delayed", "buried"];
+// The lists that the node cannot search.
+const UNFILTERED = ["retrying", "ended"];
 const JOBS_SHOWN = 50;
 // The maximum number of requests for an automatic update.
 const UPDATE_STEPS = 10;
 const FRESH_MS = 1500;
 const TYPING_MS = 300;
 
-// `jobState`: one of QUEUES, "dead" or "all". `page` or `search` has the jobs. `loading` identifies
-// the load in progress. `deadLetters`: the number of jobs in the dead letter tube that came from
-// this tube, or null if it is unknown.
+// `jobState`: one of QUEUES or UNFILTERED, "dead" or "all". `page` or `search` has the jobs.
+// `loading` identifies the load in progress. `deadLetters`: the number of jobs in the dead letter
+// tube that came from this tube, or null if it is unknown. `filter.kind`: a kind of error.
 export const newJobList = (name) => ({
   name,
   jobState: "",
@@ -97,8 +100,8 @@ export function reloadJobs(list) {
   list.loading = null;
   if (!list.jobState) return;
   const filter = getFilter(list);
-  if (QUEUES.includes(list.jobState) && !Object.keys(filter).length) {
-    load(list, loadPage);
+  if ([...QUEUES, ...UNFILTERED].includes(list.jobState) && !Object.keys(filter).length) {
+    load(list, list.jobState === "ended" ? loadEnded : loadPage);
     return;
   }
   // The previous matches of a short search stay visible until the new ones are complete.
@@ -127,10 +130,15 @@ async function loadPage(list, isWanted) {
   const query = { state: list.jobState, limit: JOBS_SHOWN, body_bytes: BODY_BYTES };
   const loadAfter = (after) => get(path("v1", "tubes", list.name, "jobs"), { ...query, after });
   let page = await loadAfter(list.pageStarts.at(-1));
-  // The node searches for reserved jobs in steps, so an empty page can be followed by others.
+  // The node finds reserved jobs and retries in steps, so other pages can follow an empty one.
   for (let step = 1; !page.jobs.length && page.more && step < UPDATE_STEPS; step += 1) {
     page = await loadAfter(page.after);
   }
+  if (isWanted()) list.page = page;
+}
+
+async function loadEnded(list, isWanted) {
+  const page = await get(path("v1", "tubes", list.name, "ended"));
   if (isWanted()) list.page = page;
 }
 
@@ -169,18 +177,29 @@ const DEATH_FIELDS = [
 ];
 
 const hasDeathFields = ({ jobState }) => jobState === "dead" || jobState === "buried";
-const getFields = (list) => (hasDeathFields(list) ? [...FIELDS, ...DEATH_FIELDS] : FIELDS);
+
+function getFields(list) {
+  if (UNFILTERED.includes(list.jobState)) return [];
+  return hasDeathFields(list) ? [...FIELDS, ...DEATH_FIELDS] : FIELDS;
+}
 
 // Return the values of the visible fields that are not empty.
 function getFilter(list) {
-  const pairs = getFields(list).map(({ name }) => [name, list.filter[name]]);
+  const names = ["kind", ...getFields(list).map(({ name }) => name)];
+  const pairs = names.map((name) => [name, list.filter[name]]);
   return Object.fromEntries(pairs.filter(([, value]) => value));
 }
 
-export function showGroup(list, group) {
-  Object.assign(list, { jobState: "all", filter: { group } });
+function showMatches(list, jobState, filter) {
+  Object.assign(list, { jobState, filter });
   restart(list);
+  const heading = document.getElementById("jobs");
+  heading.focus({ preventScroll: true });
+  heading.scrollIntoView();
 }
+
+export const showGroup = (list, group) => showMatches(list, "all", { group });
+export const showErrorKind = (list, kind) => showMatches(list, "dead", { kind });
 
 function filterForm(list, jobs) {
   const change = (values, delayMs) => {
@@ -202,6 +221,12 @@ function filterForm(list, jobs) {
       h("datalist", { id: "origins" }, [...origins].map((value) => h("option", { value }))),
       button("Yesterday", () => change({ from: midnight(1), before: midnight(0) })),
     ],
+    list.filter.kind && h(
+      "p",
+      { class: "buttons kind-filter" },
+      h("span", {}, "Only with the error ", h("code", {}, list.filter.kind.title)),
+      button("Show all errors", () => change({ kind: null })),
+    ),
   );
 }
 
@@ -225,16 +250,19 @@ export function jobList(tube, list) {
     ...QUEUES.map((name) => [name, `${name} ${count(tube[name])}${blocked(name)}`]),
     ["dead", deadLetters === null ? "dead" : `dead ${count(tube.dead + deadLetters)}`],
     ["all", "all"],
+    ["retrying", "waiting for a retry"],
+    ["ended", "recently ended"],
   ];
   const choose = (name) => {
     list.jobState = name;
+    list.filter.kind = null;
     restart(list);
   };
   return h(
     "section",
     { key: "jobs", "aria-label": "Jobs" },
     choice("State", options, jobState, choose, button("Refresh", () => reloadJobs(list))),
-    filterForm(list, search?.jobs ?? page?.jobs ?? []),
+    !UNFILTERED.includes(jobState) && filterForm(list, search?.jobs ?? page?.jobs ?? []),
     problem && errorText(`Cannot load the jobs. ${problem}`),
     search ? matches(list) : page ? queuePage(tube, list) : !problem && quiet("Loading …"),
   );
@@ -242,6 +270,7 @@ export function jobList(tube, list) {
 
 function queuePage(tube, list) {
   const { jobState, page, pageStarts } = list;
+  if (jobState === "ended") return endedTable(page.jobs);
   const go = (starts) => {
     list.pageStarts = starts;
     page.more = false; // until the page has arrived
@@ -334,8 +363,14 @@ function columns({ name, jobState }) {
       number: true,
       cell: (job) => span(hasDelay(job) ? job.left_s : null),
     },
+    {
+      label: "Next attempt",
+      has: onlyFor("retrying"),
+      number: true,
+      cell: (job) => `in ${span(job.left_s)}`,
+    },
     { label: "Buried", has: onlyFor("buried"), cell: (job) => time(job.buried_at) },
-    { label: "Dead since", has: onlyFor("dead"), cell: ({ death }) => time(death.at) },
+    { label: "Dead since", has: onlyFor("dead"), cell: ({ death }) => time(death?.at) },
     { label: "Worker", has: isReserved, cell: (job) => excerpt(describeWorker(job)) },
     { label: "Running", has: isReserved, number: true, cell: runningTime },
     { label: "Progress", has: (job) => job.progress !== null, cell: progressBar },

@@ -64,7 +64,8 @@ function show() {
   state.name = name;
   state.dialog = null;
   // The tubes of the last summary belong to the previous view.
-  state.summary &&= { ...state.summary, tubes: undefined, more: false, tube: undefined };
+  const none = { tubes: undefined, more: false, tube: undefined, attention: null };
+  state.summary &&= { ...state.summary, ...none };
   document.title = `${state.view.title} · raftd`;
   if (!mustSignIn()) state.view.reload?.();
   update();

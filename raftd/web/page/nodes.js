@@ -2,13 +2,22 @@
 
 import { call, path } from "./api.js";
 import { canOperate, openDialog, state } from "./app.js";
-import { count, plural, shortSpan, size } from "./format.js";
+import { clusterPicture, leaderChanges } from "./cluster.js";
+import { count, latency, plural, shortSpan, size } from "./format.js";
 import { h } from "./h.js";
+import { historySection, newHistory, updateHistory } from "./history.js";
 import { button, isDisconnected, link, mark, quiet, table } from "./parts.js";
 
+const CHARTS = [
+  ["Commit latency", latency, { commit_p50_s: "p50", commit_p99_s: "p99" }],
+  ["Disk sync latency", latency, { fsync_p99_s: "p99" }],
+];
+
 export function nodesView() {
+  const history = newHistory("/v1/series");
   return {
     title: "Nodes",
+    summaryReceived: (summary) => summary.cluster && updateHistory(history, summary),
     render: () => {
       const { summary, session } = state;
       const heading = h("h1", {}, "Nodes");
@@ -41,6 +50,13 @@ export function nodesView() {
               "“raftd backup --passphrase-file” writes an encrypted one.",
           ),
         ],
+        h(
+          "div",
+          { key: "cluster", class: "split" },
+          h("section", {}, h("h2", {}, "Replication"), clusterPicture(summary)),
+          h("section", {}, h("h2", {}, "Recent leader changes"), leaderChanges(summary.roles)),
+        ),
+        historySection(history, CHARTS),
       ];
     },
   };

@@ -5,9 +5,8 @@ import { count, plural, size, span } from "./format.js";
 import { h } from "./h.js";
 
 export const link = (to, text, props = {}) => h("a", { href: to, ...props }, text);
-export const tubeLink = (name) => (
-  link(`#/tube/${encodeURIComponent(name)}`, name, { class: "tube-name" })
-);
+export const tubeAddress = (name) => `#/tube/${encodeURIComponent(name)}`;
+export const tubeLink = (name) => link(tubeAddress(name), name, { class: "tube-name" });
 export const jobLink = (id) => link(`#/job/${id}`, `#${id}`);
 export const button = (text, onclick, props = {}) => (
   h("button", { type: "button", onclick, ...props }, text)

@@ -23,12 +23,13 @@ export const newSearch = (name, jobState, filter) => ({
 
 // Perform steps while `isWanted()`, and call `onStep` after each.
 export async function continueSearch(search, isWanted, onStep) {
-  const { from, before, ...texts } = search.filter;
+  const { from, before, kind, ...texts } = search.filter;
   if (from && before && from > before) throw new Error("“Dead since” is after “Dead before”.");
   while (!search.isDone && isWanted()) {
     const step = await get(path("v1", "tubes", search.name, "search"), {
       ...texts,
-      state: search.jobState === "all" ? "" : search.jobState,
+      state: kind ? "failed" : search.jobState === "all" ? "" : search.jobState,
+      error_kind: kind?.id,
       after: search.after,
       limit: JOBS_PER_STEP,
       body_bytes: search.jobs.length < MAX_LISTED ? BODY_BYTES : 0,
@@ -51,9 +52,10 @@ function hasDiedBetween(job, from, before) {
 }
 
 export function describeSearch({ jobState, filter, isDone }) {
-  const { body, error, header, group, parent, origin, from, before } = filter;
+  const { body, error, header, group, parent, origin, from, before, kind } = filter;
   const parts = [
     jobState === "all" ? "jobs in any state" : `${jobState} jobs`,
+    kind && `with the error “${kind.title}”`,
     body && `with “${body}” in the body`,
     error && `with “${error}” in the error`,
     header && `with the header “${header}”`,

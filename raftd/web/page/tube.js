@@ -1,12 +1,24 @@
-// One tube: a diagnosis, its jobs by state, its workers and its policy.
+// One tube: a diagnosis, its history and errors, its jobs by state, its workers and its policy.
 
 import { call, get, path } from "./api.js";
 import { isAllowed, openDialog, runAction, state, update } from "./app.js";
+import { symptomList } from "./attention.js";
 import { spark } from "./charts.js";
 import { diagnosis } from "./diagnosis.js";
-import { count, pauseLength, rate, shortSpan, size } from "./format.js";
+import { errorSection, newErrorList, updateErrors } from "./errors.js";
+import {
+  count,
+  pauseLength,
+  perSecond,
+  percent,
+  rate,
+  roughSpan,
+  shortSpan,
+  size,
+} from "./format.js";
 import { groupTable, newGroupList, updateGroups } from "./groups.js";
 import { h } from "./h.js";
+import { historySection, newHistory, updateHistory } from "./history.js";
 import { jobList, newJobList, reloadJobs, updateJobs } from "./job_list.js";
 import { button, describeClient, jobLink, mark, quiet, readyTiles, table, tile } from "./parts.js";
 import { policySection } from "./policy.js";
@@ -16,18 +28,34 @@ import { isResultTube } from "./tasks.js";
 // As in beanstalkd.
 const TUBE_NAME = /^[A-Za-z0-9+/;.$_()][A-Za-z0-9+/;.$_()-]{0,199}$/;
 
-export function tubeView(name) {
+const CHARTS = [
+  ["Jobs per second", perSecond, { added: "new", completed: "completed" }],
+  ["Ready jobs", rate, { ready: "ready or blocked" }],
+  ["Running time", roughSpan, { run_p50_s: "median", run_p95_s: "p95" }],
+  ["Waiting time", roughSpan, { wait_p50_s: "median", wait_p95_s: "p95" }],
+  ["Failed attempts", percent, { failed_share: "share" }],
+];
+
+// `cause`: the section that the overview has linked to, which comes first.
+export function tubeView(name, cause) {
   const view = {
     title: name,
     name,
     policy: undefined,
     jobs: newJobList(name),
     groups: newGroupList(name),
+    errors: newErrorList(name),
+    history: newHistory(path("v1", "tubes", name, "series")),
   };
   const isName = TUBE_NAME.test(name);
   view.watch = () => (isName ? { tube: name } : {});
   view.reload = () => reloadJobs(view.jobs);
-  view.summaryReceived = ({ tube: row }) => reloadChanges(view, row?.tube);
+  view.summaryReceived = (summary) => {
+    reloadChanges(view, summary.tube?.tube);
+    if (!isName || isResultTube(name) || !isAllowed("read", name)) return;
+    updateHistory(view.history, summary);
+    updateErrors(view.errors);
+  };
   view.render = () => {
     if (!isName) return [h("h1", {}, name), quiet("Invalid tube name.")];
     const row = state.summary?.tube;
@@ -43,22 +71,32 @@ export function tubeView(name) {
             "were declared.",
         ),
         h("p", { class: "buttons" }, putButton(name)),
+        // The node remembers the past of a tube that has become empty.
+        view.history.series?.added.some(Boolean) && historySection(view.history, CHARTS),
+        errorSection(view.errors, null, cause === "errors"),
       ];
     }
     if (isResultTube(name)) return [heading, storedResults(tube, view.jobs)];
     const { policy, jobs, groups } = view;
     const findings = diagnosis(row, policy?.policy, jobs.deadLetters, groups.groups);
+    const sections = [
+      ["errors", errorSection(view.errors, jobs, cause === "errors")],
+      ["groups", groupTable(groups, jobs)],
+      ["history", historySection(view.history, CHARTS)],
+    ];
     return [
       heading,
       h(
         "section",
         { "aria-label": "Diagnosis", class: "diagnosis" },
+        symptomList(row.symptoms),
         h("ul", {}, findings.map((text) => h("li", { key: text }, text))),
       ),
+      sections.map(([key, section]) => key === cause && section),
       tiles(row, view.jobs.deadLetters),
       actions(tube),
-      groupTable(groups, jobs),
-      h("h2", {}, "Jobs"),
+      sections.map(([key, section]) => key !== cause && section),
+      h("h2", { key: "jobs-title", id: "jobs", tabindex: -1 }, "Jobs"),
       jobList(tube, view.jobs),
       row.workers > 0 && [h("h2", {}, "Workers"), workerTable(row)],
       h("h2", {}, "Policy"),
@@ -97,14 +135,16 @@ async function loadPolicy(view) {
 }
 
 function tiles({ tube, workers }, deadLetters) {
+  const { recent } = tube;
+  const attempts = recent.completed + recent.failed;
   const points = state.points.get(tube.name) ?? [];
   const trend = (index, label) => [
     "per second ",
-    spark(points.map((point) => point[index]), `${label} jobs in the last five minutes`),
+    spark(points.map((point) => point[index]), `${label} jobs in the last minutes`),
   ];
   return h(
     "div",
-    { class: "tiles" },
+    { key: "tiles", class: "tiles" },
     readyTiles(tube),
     tile("Reserved", tube.reserved),
     tile("Delayed", tube.delayed),
@@ -113,6 +153,9 @@ function tiles({ tube, workers }, deadLetters) {
     tile("Oldest ready", shortSpan(tube.oldest_s)),
     tile("In", rate(tube.in_per_s), trend(0, "new")),
     tile("Out", rate(tube.out_per_s), trend(1, "removed")),
+    tile("Failed", percent(recent.failed_share), `of ${count(attempts)} in 5 min`),
+    tile("Median wait", roughSpan(recent.wait_p50_s), `p95 ${roughSpan(recent.wait_p95_s)}`),
+    tile("Median run", roughSpan(recent.run_p50_s), `p95 ${roughSpan(recent.run_p95_s)}`),
     tile("Workers", workers, `${count(tube.waiting)} idle`),
     tile("Size", size(tube.bytes)),
   );
@@ -143,7 +186,7 @@ function actions(tube) {
   const canManage = isAllowed("manage", name);
   return h(
     "p",
-    { class: "buttons" },
+    { key: "actions", class: "buttons" },
     putButton(name),
     findButton(name),
     canManage && [

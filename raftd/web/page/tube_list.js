@@ -2,7 +2,7 @@
 
 import { live, state, update } from "./app.js";
 import { spark } from "./charts.js";
-import { count, plural, rate, span } from "./format.js";
+import { count, percent, plural, rate, roughSpan, shortSpan } from "./format.js";
 import { h } from "./h.js";
 import { field, mark, pager, quiet, table, tubeLink } from "./parts.js";
 import { isResultTube } from "./tasks.js";
@@ -29,6 +29,22 @@ const selection = { sort: "ready", contains: "", having: "", pageStarts: [""] };
 
 const number = (label, sort, cell) => ({ label, sort, cell, number: true });
 const jobs = (value) => (value ? count(value) : h("span", { class: "none" }, "0"));
+const recent = (label, sort, title, cell) => ({
+  ...number(label, sort, ({ tube }) => cell(tube.recent)),
+  title,
+});
+const times = (median, high) => (
+  median === null ? "–" : [roughSpan(median), h("small", {}, ` / ${roughSpan(high)}`)]
+);
+const LEGEND =
+  "Failed, Wait and Run cover the last five minutes. Times are the median and the 95th percentile.";
+// The share of failed attempts that is highlighted.
+const HIGH_SHARE = 0.1;
+
+function failures({ failed_share: share }) {
+  if (share >= HIGH_SHARE) return mark(percent(share), "problem");
+  return h("span", { class: share ? null : "none" }, percent(share));
+}
 
 const COLUMNS = [
   {
@@ -47,16 +63,31 @@ const COLUMNS = [
   number("In /s", "in", ({ tube }) => rate(tube.in_per_s)),
   number("Out /s", "out", ({ tube }) => rate(tube.out_per_s)),
   {
-    label: "5 minutes",
-    title: "new jobs",
+    label: "Trend",
+    title: "new jobs in the last minutes",
     cell: ({ tube }) => spark(
       state.points.get(tube.name)?.map(([added]) => added),
       `new jobs in ${tube.name}, now ${rate(tube.in_per_s)} per second`,
     ),
   },
-  number("Oldest", "oldest", ({ tube }) => span(tube.oldest_s)),
-  number("Idle workers", "waiting", ({ tube }) => jobs(tube.waiting)),
+  recent("Failed", "failed", "share of failed attempts", failures),
+  recent("Wait", "wait", "median / 95th percentile of the waiting time", (figures) => (
+    times(figures.wait_p50_s, figures.wait_p95_s)
+  )),
+  recent("Run", "run", "median / 95th percentile of the running time", (figures) => (
+    times(figures.run_p50_s, figures.run_p95_s)
+  )),
+  number("Oldest", "oldest", ({ tube }) => shortSpan(tube.oldest_s)),
+  { ...number("Idle", "waiting", ({ tube }) => jobs(tube.waiting)), title: "idle workers" },
 ];
+const OMITTED_IN_OVERVIEW = ["delayed", "buried", "dead", "waiting"];
+
+export function busiestTable(rows) {
+  const columns = COLUMNS.filter(({ sort }) => !OMITTED_IN_OVERVIEW.includes(sort));
+  const key = (row) => row.tube.name;
+  const empty = "No tubes yet.";
+  return [table({ caption: "Busiest tubes", columns, rows, key, empty }), quiet(LEGEND)];
+}
 
 export function tubesView(initial = "") {
   if (HAVING.some(([key]) => key === initial)) {
@@ -108,14 +139,15 @@ export function tubesView(initial = "") {
         ),
         !summary?.tubes
           ? quiet("Loading …")
-          : table({
+          : h("div", { class: "tubes" }, table({
               caption: "Tubes",
               columns: COLUMNS,
               rows: summary.tubes,
               key: (row) => row.tube.name,
               empty,
               order: { by: selection.sort, choose: (sort) => change({ sort }) },
-            }),
+            })),
+        quiet(LEGEND),
         pager({
           pageStarts: selection.pageStarts,
           next: summary?.more && summary.after,

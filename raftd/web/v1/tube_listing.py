@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 from bisect import bisect_right
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Generator, Iterable, Iterator
 from heapq import merge, nsmallest
 from itertools import islice
 from typing import Annotated, Any, Literal, NamedTuple
@@ -26,6 +26,7 @@ from raftd.limits import MIN_ENDLESS_PAUSE_MS
 from raftd.node.monitoring.figures import Figures
 from raftd.node.monitoring.history import NodeHistory
 from raftd.schema.tube_purposes import Purpose, find_purpose
+from raftd.server.runtime.slices import run_at_once
 from raftd.web.http.routing import BadRequest
 from raftd.web.v1 import types as s
 
@@ -166,7 +167,7 @@ class TubeTable:
         `readable` contains the tubes that the user can read, or is None for all tubes.
         """
         if query.sort != "name":
-            return self.recent_page(machine, query, readable)
+            return run_at_once(self.recent_page(machine, query, readable))
         matching = (
             name
             for name in machine.tubes
@@ -176,8 +177,8 @@ class TubeTable:
 
     def recent_page(
         self, machine: StateMachine, query: TubePage, readable: Container[str] | None
-    ) -> Rows:
-        """Like `page`, but always use the cached order, which may omit new tubes."""
+    ) -> Generator[None, None, Rows]:
+        """Like `page`, but in slices and always in the cached order, which may omit new tubes."""
         _, order = self._orders.get(query.sort) or (
             0.0,
             list(self._sorted_runs(machine, query.sort)),
@@ -189,10 +190,11 @@ class TubeTable:
         # Filter before merging, because few tubes may match.
         is_narrow = query.contains or query.having or query.purpose not in (None, "jobs")
         if is_narrow or readable is not None:
-            remaining = [
-                [pair for pair in rest if _matches(machine, query, readable, pair[1])]
-                for rest in remaining
-            ]
+            for index, rest in enumerate(remaining):
+                if index:
+                    yield
+                matching = (pair for pair in rest if _matches(machine, query, readable, pair[1]))
+                remaining[index] = list(islice(matching, query.limit + 1))
         # This also skips removed tubes, which the cached order may contain.
         found = (pair for pair in merge(*remaining) if _matches(machine, query, readable, pair[1]))
         return _rows(machine, query, list(islice(found, query.limit + 1)))

@@ -1,0 +1,380 @@
+"""The rules that decide what needs attention, and the sentences that describe it.
+
+A symptom is reported only if it is unlikely to be noise: with thousands of tubes, a rule that errs
+once in a thousand would always show a false alarm. `docs/dashboard.md` lists the thresholds.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from itertools import chain, islice
+from math import inf, sqrt
+from typing import Literal
+
+from msgspec import Struct
+
+from raftd.jobs.capacity import sizes
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import Tube
+from raftd.node.monitoring.figures import Figures
+from raftd.node.monitoring.history import NodeHistory
+from raftd.schema.policy import NO_POLICY
+from raftd.web.v1.tube_listing import find_oldest_ready
+from raftd.wire.peer import PeerStatusReply
+
+#: The baseline of a tube is the hour before its recent figures. Both values are in seconds ago.
+BASELINE_S = (3_900, 300)
+#: Seconds for which dead jobs count as new.
+NEW_DEATHS_S = 3_600
+#: The minimum number of recent failures, and their minimum share if it has risen.
+MIN_FAILURES = 5
+MIN_RISEN_SHARE = 0.02
+#: The share of failed attempts that is reported even if it is usual for the tube.
+HIGH_SHARE = 0.2
+#: The factor by which the median running time must rise, its minimum in seconds, and the minimum
+#: number of attempts in both periods.
+SLOWDOWN = 3
+MIN_SLOW_RUN_S = 0.5
+MIN_TIMED_ATTEMPTS = 10
+#: Seconds after which a ready job counts as waiting.
+MIN_WAIT_S = 30
+#: Seconds without a reservation after which workers that poll count as gone.
+MIN_IDLE_S = 60
+#: The minimum growth of a backlog, in jobs and as a share of the new jobs.
+MIN_GROWTH = 10
+MIN_GROWTH_SHARE = 0.05
+#: A shrinking backlog is reported if it lasts longer than this, in seconds.
+MIN_DRAIN_S = 300
+#: A limit that is reached within the first time is critical. Beyond the second, it is omitted.
+URGENT_LIMIT_S = 3_600
+MAX_FORECAST_S = 7 * 86_400
+#: The share of its limit at which a tube counts as full, because its workers keep making room.
+FULL_SHARE = 0.95
+#: The share of the memory limit that is reported, as in the alert `RaftdMemoryNearLimit`.
+HIGH_MEMORY_SHARE = 0.8
+#: The maximum number of groups of a tube that are searched for holds (about 0.2 ms). Large and old
+#: groups come first.
+MAX_GROUPS_SCANNED = 5_000
+#: Seconds for which a schedule must have missed its occurrences.
+MIN_MISSED_S = 60
+_MAX_QUOTED_CHARACTERS = 120
+
+Level = Literal["critical", "warning", "notice"]
+Kind = Literal[
+    "node-down",
+    "node-limit",
+    "full",
+    "no-workers",
+    "failures",
+    "held",
+    "slow",
+    "growing",
+    "schedule",
+    "dead",
+    "draining",
+]
+
+
+class Symptom(Struct, gc=False):
+    """A sign of trouble. `text` states it, and `detail` adds its cause or consequence. `jobs`: the
+    number of affected jobs. `job`: the id of the job that causes it, or null."""
+
+    kind: Kind
+    level: Level
+    text: str
+    detail: str = ""
+    jobs: int = 0
+    job: int | None = None
+
+
+class TubeExamination:
+    """The rules for a tube. Figures are computed only when a rule needs them.
+
+    `free_memory_bytes` is the room below the cluster's memory limit, or None if it is not known.
+    """
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        history: NodeHistory,
+        tube: Tube,
+        now_ms: int,
+        free_memory_bytes: int | None = None,
+    ) -> None:
+        self._machine = machine
+        self._history = history
+        self._tube = tube
+        self._now_ms = now_ms
+        self._free_memory_bytes = free_memory_bytes
+        self._policy = tube.policy or NO_POLICY
+        self._recent = history.recent(tube.name)
+        # Dead letters are not meant to be reserved.
+        self._backlog = tube.unblocked - (tube.dead and max(0, tube.dead - len(tube.buried)))
+        self._waited_s = self._find_wait_s() if self._backlog > 0 else 0.0
+
+    def find_symptoms(self) -> list[Symptom]:
+        """Return the symptoms, with causes before their effects."""
+        full, failures = self._check_limit(), self._check_failures()
+        found = (
+            full,
+            self._check_workers(),
+            failures,
+            self._check_groups(),
+            self._check_running_time(),
+            None if full else self._check_backlog(),
+            self._check_deaths(names_error=failures is None),
+        )
+        return [symptom for symptom in found if symptom is not None]
+
+    @cached_property
+    def _minute(self) -> Figures:
+        return self._history.between(self._tube.name, 60)
+
+    @cached_property
+    def _baseline(self) -> Figures:
+        return self._history.between(self._tube.name, *BASELINE_S)
+
+    @property
+    def _is_paused(self) -> bool:
+        return self._tube.pause_until_ms > self._now_ms
+
+    def _find_wait_s(self) -> float:
+        job = find_oldest_ready(self._machine, self._tube)
+        return (self._now_ms - job.created_ms - job.activity.delay_ms) / 1000 if job else 0.0
+
+    def _check_limit(self) -> Symptom | None:
+        tube, policy = self._tube, self._policy
+        if tube.policy is None or tube.jobs == tube.reserved:
+            return None
+        if 0 < policy.max_jobs * FULL_SHARE <= tube.jobs:
+            usage = f"{tube.jobs:,} of {_count(policy.max_jobs, 'job')} (max_jobs)"
+        elif 0 < policy.max_bytes * FULL_SHARE <= tube.bytes:
+            usage = f"{tube.bytes:,} of {policy.max_bytes:,} bytes (max_bytes)"
+        else:
+            return None
+        level: Level
+        if policy.overflow == "reject":
+            effect, level = "New jobs are rejected at the limit.", "critical"
+        elif self._recent.added:
+            fate = "dropped" if policy.overflow == "drop_oldest" else "dead-lettered"
+            effect, level = f"The oldest jobs are {fate} to make room.", "warning"
+        else:
+            return None
+        detail = f"{effect} {self._describe_brake()}".strip()
+        return Symptom("full", level, f"The tube is full: {usage}.", detail, tube.jobs)
+
+    def _check_workers(self) -> Symptom | None:
+        tube = self._tube
+        if self._waited_s < MIN_WAIT_S or tube.waiters or tube.reserved:
+            return None
+        reserved_ms = self._history.find_reserved_ms(tube.name)
+        idle_s = (self._now_ms - reserved_ms) / 1000 if reserved_ms else inf
+        if (
+            self._is_paused
+            or tube.is_limited
+            or idle_s < MIN_IDLE_S
+            or _count_attempts(self._minute)
+        ):
+            return None
+        text = (
+            f"No worker is taking jobs: {self._backlog:,} waiting, the oldest for "
+            f"{_duration(self._waited_s)}."
+        )
+        if not reserved_ms:
+            return Symptom("no-workers", "warning", text, jobs=self._backlog)
+        detail = f"The last job was reserved {_duration(idle_s)} ago."
+        return Symptom("no-workers", "critical", text, detail, self._backlog)
+
+    def _check_failures(self) -> Symptom | None:
+        failed, attempts = self._recent.failed, _count_attempts(self._recent)
+        if failed < max(MIN_FAILURES, attempts * MIN_RISEN_SHARE):
+            return None
+        share, usual = failed / attempts, self._baseline.failed_share
+        has_risen = usual is not None and _has_risen(self._recent, self._baseline)
+        if not has_risen and share < HIGH_SHARE:
+            return None
+        change = f", up from {_percent(usual or 0)}" if has_risen else ""
+        text = f"{_percent(share)} of the attempts fail ({failed:,} of {attempts:,}){change}."
+        is_critical = share >= (HIGH_SHARE / 2 if has_risen else 1 / 2)
+        level: Level = "critical" if is_critical else "warning"
+        return Symptom("failures", level, text, self._describe_error(), failed)
+
+    def _describe_error(self) -> str:
+        kinds = self._history.errors.find(self._tube.name, self._now_ms)
+        if not kinds or not kinds[0].count_recent(self._now_ms):
+            return ""
+        tasks = kinds[0].tasks
+        task = f" in {_shorten(next(iter(tasks)))}" if len(tasks) == 1 else ""
+        return f"Most frequent error{task}: {_shorten(kinds[0].title)}"
+
+    def _check_groups(self) -> Symptom | None:
+        groups = self._tube.groups
+        if groups is None or not (groups.rules.holds_on_dead and groups.blocked):
+            return None
+        scanned = islice(chain(groups.large.values(), groups.by_name.values()), MAX_GROUPS_SCANNED)
+        held = {group.name: group for group in scanned if group.held_by and group.blocked}
+        if not held:
+            return None
+        worst = max(held.values(), key=lambda group: group.blocked)
+        blocked = sum(group.blocked for group in held.values())
+        others = f" and {len(held) - 1:,} more are" if len(held) > 1 else " is"
+        text = f"The group “{_shorten(worst.name)}”{others} held: {_count(blocked, 'job')} blocked."
+        detail = f"Job {worst.held_by} is dead or buried. Replay or delete it to release the group."
+        return Symptom("held", "critical", text, detail, blocked, worst.held_by)
+
+    def _check_running_time(self) -> Symptom | None:
+        median_s = self._recent.run_p50_s or 0
+        if median_s < MIN_SLOW_RUN_S or _count_attempts(self._recent) < MIN_TIMED_ATTEMPTS:
+            return None
+        usual, is_waiting = self._baseline, self._waited_s >= MIN_WAIT_S
+        if usual.run_p50_s is None or _count_attempts(usual) < MIN_TIMED_ATTEMPTS:
+            return None
+        # In a tube with fast and slow tasks, the median can jump from one kind to the other.
+        is_known_time = median_s <= 1.5 * (usual.run_p95_s or 0)
+        if median_s < SLOWDOWN * usual.run_p50_s or (is_known_time and not is_waiting):
+            return None
+        text = (
+            f"Jobs run more slowly: the median is {_duration(median_s)}, up from "
+            f"{_duration(usual.run_p50_s)}."
+        )
+        detail = "Check the services that the jobs use, and recent deployments."
+        return Symptom("slow", "critical" if is_waiting else "warning", text, detail, self._backlog)
+
+    def _check_backlog(self) -> Symptom | None:
+        recent, backlog = self._recent, self._backlog
+        if backlog < MIN_GROWTH or self._waited_s < MIN_WAIT_S or not recent.seconds:
+            return None
+        per_s = (self._minute.added - self._minute.removed) / max(1, self._minute.seconds)
+        if per_s < 0:
+            if backlog / -per_s < MIN_DRAIN_S:
+                return None
+            text = (
+                f"The backlog of {backlog:,} jobs will be drained in about "
+                f"{_duration(backlog / -per_s)}."
+            )
+            return Symptom("draining", "notice", text, jobs=backlog)
+        growth = recent.added - recent.removed
+        if growth < max(MIN_GROWTH, recent.added * MIN_GROWTH_SHARE):
+            return None
+        per_s = max(per_s, growth / recent.seconds)
+        text = f"The backlog of {backlog:,} jobs grows by {per_s * 60:,.0f} a minute."
+        room, limit = self._find_room()
+        left_s = max(0, room) / per_s
+        if left_s <= MAX_FORECAST_S:
+            text += f" It will reach {limit} in about {_duration(left_s)}."
+        level: Level = "critical" if left_s <= URGENT_LIMIT_S else "warning"
+        return Symptom("growing", level, text, self._describe_brake(), backlog)
+
+    def _find_room(self) -> tuple[float, str]:
+        """Return the number of further jobs that fit below the nearest limit, and its name."""
+        tube, policy = self._tube, self._policy
+        body_bytes = max(1, tube.bytes // tube.jobs)
+        rooms = [(inf, "")]
+        if policy.max_jobs:
+            rooms.append((policy.max_jobs - tube.jobs, "max_jobs"))
+        if policy.max_bytes:
+            rooms.append(((policy.max_bytes - tube.bytes) / body_bytes, "max_bytes"))
+        if self._free_memory_bytes is not None:
+            job_bytes = sizes.JOB + sizes.of_body(body_bytes)
+            rooms.append((self._free_memory_bytes / job_bytes, "the memory limit"))
+        return min(rooms)
+
+    def _describe_brake(self) -> str:
+        tube, policy = self._tube, self._policy
+        if self._is_paused:
+            return "The tube is paused."
+        if 0 < policy.concurrency <= tube.reserved:
+            return "The policy's concurrency limit has been reached."
+        if policy.rate and tube.waiters:
+            return "The policy limits the rate."
+        if tube.reserved and not tube.waiters:
+            return (
+                f"All workers are busy: {_count(self._minute.completed, 'job')} done in a minute."
+            )
+        return ""
+
+    def _check_deaths(self, names_error: bool) -> Symptom | None:
+        tube = self._tube
+        letters = self._machine.tubes.get(self._policy.dead_letter)
+        if not (tube.buried or (letters is not None and letters.dead)):
+            return None
+        died = self._history.between(tube.name, NEW_DEATHS_S).died
+        if not died:
+            return None
+        text = f"{_count(died, 'job')} died in the last hour."
+        return Symptom("dead", "warning", text, self._describe_error() if names_error else "", died)
+
+
+def _count_attempts(figures: Figures) -> int:
+    return figures.completed + figures.failed
+
+
+def _has_risen(recent: Figures, baseline: Figures) -> bool:
+    """Return whether the share of failures has doubled, and by more than four standard errors."""
+    attempts, earlier_attempts = _count_attempts(recent), _count_attempts(baseline)
+    share, usual = recent.failed / attempts, baseline.failed / earlier_attempts
+    pooled = (recent.failed + baseline.failed) / (attempts + earlier_attempts)
+    error = sqrt(pooled * (1 - pooled) * (1 / attempts + 1 / earlier_attempts))
+    is_above_chance = recent.failed >= 2 * usual * attempts + MIN_FAILURES
+    return is_above_chance and share - usual > 4 * error
+
+
+# -- schedules and nodes ------------------------------------------------------------------------
+
+
+def check_schedule(skipped: int, skipping_s: float, late_s: float) -> Symptom | None:
+    """Examine a schedule whose next occurrence is `late_s` overdue.
+
+    It has skipped its last `skipped` occurrences, the first of them `skipping_s` ago.
+    """
+    if late_s >= MIN_MISSED_S:
+        return Symptom("schedule", "warning", f"The schedule is {_duration(late_s)} overdue.")
+    if not skipped or skipping_s < MIN_MISSED_S:
+        return None
+    text = f"The schedule has missed {_count(skipped, 'occurrence')} in a row."
+    detail = "Its previous job was unfinished, the put was rejected, or no leader existed."
+    return Symptom("schedule", "warning", text, detail, skipped)
+
+
+def check_node(
+    status: PeerStatusReply | None, kept_bytes: int, min_free_disk_bytes: int
+) -> list[Symptom]:
+    """Examine a member. `status` is None if it does not reply. `kept_bytes` can be evicted."""
+    if status is None:
+        return [Symptom("node-down", "critical", "The node is down or unreachable.")]
+    found = []
+    if status.is_low_on_disk or status.free_bytes < 2 * min_free_disk_bytes:
+        text = f"Disk space is low: {status.free_bytes >> 20:,} MiB are free."
+        found.append(
+            Symptom("node-limit", "critical" if status.is_low_on_disk else "warning", text)
+        )
+    share = ((status.memory_bytes or 0) - kept_bytes) / (status.max_memory_bytes or inf)
+    if share >= HIGH_MEMORY_SHARE:
+        text = f"The queue uses {_percent(share)} of the memory limit."
+        level: Level = "critical" if share >= FULL_SHARE else "warning"
+        found.append(Symptom("node-limit", level, text, "New jobs are rejected at the limit."))
+    return found
+
+
+# -- formatting ---------------------------------------------------------------------------------
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def _percent(share: float) -> str:
+    return f"{share:.1%}" if 0 < share < 0.01 else f"{share:.0%}"
+
+
+def _duration(seconds: float) -> str:
+    for unit_s, unit in ((86_400, "days"), (3_600, "h"), (60, "min")):
+        if seconds >= 2 * unit_s:
+            return f"{seconds / unit_s:.0f} {unit}"
+    if seconds < 1:
+        return f"{seconds * 1000:.0f} ms"
+    return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
+
+
+def _shorten(text: str) -> str:
+    return text if len(text) <= _MAX_QUOTED_CHARACTERS else f"{text[:_MAX_QUOTED_CHARACTERS]}…"

@@ -1,0 +1,79 @@
+// What needs attention. The node finds the symptoms and words them (`dashboard/symptoms.py`).
+
+import { h } from "./h.js";
+import { link, mark, quiet, tubeAddress } from "./parts.js";
+
+// For each kind of symptom: its label, the section of the tube's page that shows the cause, and the
+// text of the link to it.
+const KINDS = {
+  "node-down": ["Down"],
+  "node-limit": ["Near a limit"],
+  full: ["Full", "history", "Show the history"],
+  "no-workers": ["No workers", "history", "Show the history"],
+  failures: ["Failing", "errors", "Show the errors"],
+  held: ["Group held", "groups", "Show the groups"],
+  slow: ["Slow", "history", "Show the times"],
+  growing: ["Growing", "history", "Show the history"],
+  schedule: ["Missed runs"],
+  dead: ["Dead jobs", "errors", "Show the errors"],
+  draining: ["Draining", "history", "Show the history"],
+};
+const COLORS = { critical: "problem", warning: "warn", notice: "notice" };
+
+// Color is not the only sign of the level.
+const label = ({ kind, level }) => (
+  mark([h("span", { class: "hidden" }, `${level}: `), KINDS[kind][0]], COLORS[level])
+);
+
+const sentences = (first, further) => (
+  h("span", { class: "sentences" }, h("b", {}, first), further.map((text) => h("span", {}, text)))
+);
+
+// Return the title of a concern, the address of its cause, and the text of the link to it.
+function locate({ subject, name, symptoms: [worst] }) {
+  if (subject === "node") return [`Node ${name}`, "#/nodes", "Show the nodes"];
+  if (subject === "schedule") return [`Schedule ${name}`, "#/schedules", "Show the schedules"];
+  const [, section, text] = KINDS[worst.kind];
+  return [name, `${tubeAddress(name)}/${section}`, text];
+}
+
+function concernRow(concern) {
+  const [worst, ...others] = concern.symptoms;
+  const [title, address, text] = locate(concern);
+  const further = [worst.detail, ...others.map((other) => other.text)].filter(Boolean);
+  return h(
+    "li",
+    { key: `${concern.subject} ${concern.name}`, class: worst.level },
+    h("span", { class: "subject" }, link(address, title), label(worst)),
+    sentences(worst.text, further),
+    worst.job ? link(`#/job/${worst.job}`, `Open job ${worst.job}`) : link(address, text),
+  );
+}
+
+export function concernList({ attention, nodes }) {
+  const { concerns = [], more } = attention ?? {};
+  const isKnown = attention && nodes.every((node) => node.is_heard !== null);
+  const empty = isKnown
+    ? h("p", { class: "all-well" }, "Nothing needs attention.")
+    : quiet("Loading …");
+  return h(
+    "section",
+    { class: "attention", "aria-label": "Needs attention" },
+    concerns.length
+      ? [h("h2", {}, "Needs attention"), h("ol", { class: "concerns" }, concerns.map(concernRow))]
+      : empty,
+    more && quiet(`Only the worst ${concerns.length} are listed.`),
+  );
+}
+
+// The symptoms of one tube.
+export function symptomList(symptoms) {
+  const row = (symptom) => h(
+    "li",
+    { key: symptom.kind, class: symptom.level },
+    h("span", { class: "subject" }, label(symptom)),
+    sentences(symptom.text, [symptom.detail]),
+    symptom.job && link(`#/job/${symptom.job}`, `Open job ${symptom.job}`),
+  );
+  return symptoms.length > 0 && h("ol", { class: "concerns symptoms" }, symptoms.map(row));
+}

@@ -1,0 +1,34 @@
+// The jobs of a tube that have ended recently.
+
+import { moment, span } from "./format.js";
+import { h } from "./h.js";
+import { excerpt, jobLink, mark, quiet, table } from "./parts.js";
+
+const COLORS = { done: "done", failed: "problem", dead: "problem", buried: "problem" };
+
+// A column with `has` is shown only if one of the jobs has a value for it.
+const COLUMNS = [
+  { label: "Job", cell: (job) => jobLink(job.id) },
+  { label: "Outcome", cell: ({ outcome }) => mark(outcome, COLORS[outcome] ?? "warn") },
+  { label: "Task", has: (job) => job.task, cell: (job) => excerpt(job.task) },
+  { label: "Ended", cell: (job) => h("time", {}, moment(job.at)) },
+  { label: "Duration", number: true, cell: (job) => span(job.run_s) },
+  { label: "Attempts", number: true, cell: (job) => job.attempts },
+  { label: "Error", has: (job) => job.error, cell: (job) => excerpt(job.error) },
+];
+
+export function endedTable(rows) {
+  return h(
+    "div",
+    { key: "ended", class: "ended" },
+    table({
+      caption: "ended jobs",
+      columns: COLUMNS.filter(({ has }) => !has || rows.some(has)),
+      rows,
+      // A job that was replayed can end again.
+      key: (job) => rows.indexOf(job),
+      empty: "No job has ended recently.",
+    }),
+    rows.length > 0 && quiet("This node keeps only the latest jobs, newest first."),
+  );
+}
