@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 from raftd.common.clock import Clock
 from raftd.node.node import Node
-from raftd.server.auth.permissions import can_read_everything
+from raftd.server.auth.permissions import Permissions, can_read_everything
+from raftd.server.auth.refusals import READ_ALL, explain
 from raftd.server.context import ServerContext
 from raftd.server.health import find_unready_reason
 from raftd.web.http.site import HttpRequest
@@ -64,7 +65,7 @@ class Operations:
     def _serve_metrics(self, call: HttpRequest) -> None:
         """Reply with the metrics, which are cached briefly."""
         if not can_read_everything(self._node, call.login):
-            call.problem("not-authorized")
+            call.problem("not-authorized", explain(Permissions(self._node, call.login), READ_ALL))
             return
         now_s = self._clock.seconds()
         if now_s - self._cached_at_s >= METRICS_CACHE_S:

@@ -21,11 +21,17 @@ from raftd.cli.support.output import (
     with_aliases,
 )
 from raftd.cli.support.values import parse_endpoint
-from raftd.client.admin_connection import AdminConnection, NoReply, printable
+from raftd.client.admin_connection import (
+    AdminConnection,
+    ClientRefused,
+    LoginFailed,
+    NoReply,
+    printable,
+)
 from raftd.client.core.nodes import find_client_addresses
 from raftd.client.url import DEFAULT_PORT, HostPort
 from raftd.common.addresses import format_address
-from raftd.errors import RaftdError
+from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.wire.client import (
@@ -263,7 +269,9 @@ def render(results: Results, width: int) -> RenderableType:
     rows, warnings = [], []
     for address, result in results.items():
         if isinstance(result, RaftdError):
-            warnings.append(f"{format_address(*address)} is not responding: {result}")
+            is_refusal = isinstance(result, CommandRefused | LoginFailed | ClientRefused)
+            problem = "has refused the request" if is_refusal else "is not responding"
+            warnings.append(f"{format_address(*address)} {problem}: {result}")
         else:
             rows.append(_row(address, result, leader))
             warnings += _node_warnings(result)

@@ -6,7 +6,7 @@ log, on all nodes. Jobs are invisible to a session that has no permissions on th
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from raftd.jobs.model import AnySession, ConnectionSession, Job, JobState, Tube
@@ -20,6 +20,8 @@ from raftd.schema.users import ALL_TUBES, Right
 Refusal = r.NotAuthorized | r.NotFound
 #: Returns an error reply if a command or operation is not permitted, otherwise None.
 Check = Callable[[Queue, Any, Any], Refusal | None]
+#: A right, and the tube on which it is required.
+Need = tuple[Right, str]
 
 _PUT, _WORK, _RESERVED = Right.PUT, Right.WORK, JobState.RESERVED  # avoids slow enum lookups
 
@@ -108,9 +110,7 @@ def has_reserved(queue: Queue, session: AnySession, job: Job) -> bool:
 # -- commands and operations --------------------------------------------------------------------
 
 
-def _require(
-    queue: Queue, session: AnySession, *required: tuple[Right, str]
-) -> r.NotAuthorized | None:
+def _require(queue: Queue, session: AnySession, *required: Need) -> r.NotAuthorized | None:
     access, login = queue.access, session.login
     for right, tube in required:
         if not access.has_right(login, right, tube, queue.now_ms):
@@ -122,14 +122,27 @@ def require_user(queue: Queue, session: AnySession, command: Any) -> None:
     """Require only authentication, for commands that are session-local or do their own checks."""
 
 
+class Requirement:
+    """A check of the rights that `find` derives from a command alone."""
+
+    __slots__ = ("find",)
+
+    def __init__(self, find: Callable[[Any], Iterable[Need]]) -> None:
+        self.find = find
+
+    def __call__(self, queue: Queue, session: AnySession, command: Any) -> Refusal | None:
+        return _require(queue, session, *self.find(command))
+
+
 def require(right: Right) -> Check:
     """Require a permission on every tube that the command names."""
 
-    def check(queue: Queue, session: AnySession, command: Any) -> Refusal | None:
-        tubes = command.tubes if hasattr(command, "tubes") else [command.tube]
-        return _require(queue, session, *((right, tube) for tube in tubes))
+    def find(command: Any) -> list[Need]:
+        if hasattr(command, "tubes"):
+            return [(right, tube) for tube in command.tubes]
+        return [(right, command.tube)]
 
-    return check
+    return Requirement(find)
 
 
 def require_put(queue: Queue, session: ConnectionSession, put: c.Put | c.PutRun) -> Refusal | None:
@@ -138,8 +151,9 @@ def require_put(queue: Queue, session: ConnectionSession, put: c.Put | c.PutRun)
     return None if is_permitted else r.NotAuthorized()
 
 
-def require_successors(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> Refusal | None:
-    return _require(queue, session, *{(Right.PUT, put.tube) for put in step.puts})
+@Requirement
+def require_successors(step: o.DeleteAndPut) -> Iterable[Need]:
+    return dict.fromkeys((Right.PUT, put.tube) for put in step.puts)
 
 
 def require_use(queue: Queue, session: ConnectionSession, use: c.Use) -> Refusal | None:
@@ -149,30 +163,30 @@ def require_use(queue: Queue, session: ConnectionSession, use: c.Use) -> Refusal
     return None if is_permitted else r.NotAuthorized()
 
 
-def require_operator(queue: Queue, session: AnySession, command: Any) -> Refusal | None:
-    return _require(queue, session, (Right.OPERATE, ALL_TUBES))
+@Requirement
+def require_operator(command: Any) -> Iterable[Need]:
+    return [(Right.OPERATE, ALL_TUBES)]
 
 
-def require_policies(queue: Queue, session: AnySession, operation: o.SetPolicies) -> Refusal | None:
+@Requirement
+def require_policies(operation: o.SetPolicies) -> Iterable[Need]:
     """Require manage permission on the tubes and put permission on their dead letter tubes."""
     policies = [change.policy for change in operation.changes if change.policy is not None]
-    return _require(
-        queue,
-        session,
+    return [
         *((Right.MANAGE, change.tube) for change in operation.changes),
         *((Right.PUT, policy.dead_letter) for policy in policies if policy.dead_letter),
-    )
+    ]
 
 
-def require_replay(queue: Queue, session: AnySession, operation: o.Replay) -> Refusal | None:
+@Requirement
+def require_replay(operation: o.Replay) -> Iterable[Need]:
     """Require manage permission on the replayed tube and put permission on an explicit target.
 
     Returning jobs to their source tubes needs no put permission, because those tubes' own policies
     dead-lettered the jobs.
     """
     target = operation.to if operation.action == "move" else ""
-    required = [(Right.MANAGE, operation.which.tube), *([(Right.PUT, target)] if target else [])]
-    return _require(queue, session, *required)
+    return [(Right.MANAGE, operation.which.tube), *([(Right.PUT, target)] if target else [])]
 
 
 def require_schedule(

@@ -13,6 +13,7 @@ from twisted.python.failure import Failure
 from raftd.common.addresses import is_loopback
 from raftd.common.clock import Clock
 from raftd.errors import FrameError
+from raftd.jobs.auth.permissions import Need
 from raftd.jobs.budget import CRON_STEPS, LONG_REPLY_STEPS
 from raftd.limits import (
     MAX_SEARCHED_BYTES,
@@ -33,6 +34,7 @@ from raftd.schema.levels import (
     ACCESS_LEVEL,
     CLIENTS_LEVEL,
     FEATURE_LEVEL,
+    VERSION_0_4_LEVEL,
     downgrade,
     required_level,
 )
@@ -42,6 +44,7 @@ from raftd.server.auth.permissions import (
     is_login_valid,
     submit_login,
 )
+from raftd.server.auth.refusals import OPERATE, READ_ALL, explain, explain_commands
 from raftd.server.connection import MAX_PENDING_REQUESTS, ConnectionFactory
 from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
@@ -54,7 +57,7 @@ from raftd.server.native.admin import (
 )
 from raftd.server.native.hello import LOGIN_FAILED, HelloProtocol
 from raftd.server.native.operations import DRAINING, describe, find_rejection, max_bytes, prepare
-from raftd.server.native.reads import READS, make_query
+from raftd.server.native.reads import READS, find_need, make_query
 from raftd.server.native.search import find_jobs
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.sockets import is_host_unresponsive, is_secure, shorten_keepalive
@@ -72,18 +75,16 @@ _MOVING_CLIENT_LEVEL = 8
 
 _UPGRADE_NEEDED = "not all nodes support this operation yet; upgrade all nodes"
 
-#: The reply to unauthorized requests other than operations. All client versions support it.
-_NOT_AUTHORIZED = w.Failed(
-    AdminOutcome.NOT_AUTHORIZED,
-    "not authorized (`raftd user whoami` shows your permissions)",
-)
+
+def _refusal(text: str) -> w.Failed:
+    return w.Failed(AdminOutcome.NOT_AUTHORIZED, text)
 
 
 def _to_legacy_reply(reply: object) -> Any:
     """Convert a reply to the format for clients at feature level 1."""
     match reply:
         case r.NotAuthorized():
-            return LegacyFailed(_NOT_AUTHORIZED.text)
+            return LegacyFailed("not authorized (`raftd user whoami` shows your permissions)")
         case w.Failed(text=text):
             return LegacyFailed(text)
         case r.TubeFull() | r.OverQuota():
@@ -110,8 +111,8 @@ class ClientProtocol(HelloProtocol):
         self._drained_id = -1  # the last put that was rejected in drain mode
         self._request_sizes: dict[int, int] = {}  # sizes of pending requests by id
         self._waiting_reserves: set[int] = set()  # ids of pending reserves with a timeout
-        #: Descriptions of recent requests for log messages, in a cluster with users.
-        self._descriptions: dict[int, str] = {}
+        #: Pending operations and recent subscriptions by id, in a cluster with users.
+        self._operations: dict[int, operations.Operation] = {}
         self._idle_timer: Any = None
         self._has_received_data = False
         self._silence_limit_s = IDLE_TIMEOUT_S
@@ -175,8 +176,10 @@ class ClientProtocol(HelloProtocol):
         id, node = request.id, self.node
         if node.has_users and not _is_allowed(self.permissions(), request):
             self.refused(type(request).__name__)
+            need = _NEEDS.get(REQUIRED_PERMISSIONS.get(type(request), _has_user))
+            refusal = _refusal(explain(self.permissions(), *([need] if need else [])))
             is_legacy = isinstance(request, LegacyRequest)
-            self._reply_now(id, _to_legacy_reply(_NOT_AUTHORIZED) if is_legacy else _NOT_AUTHORIZED)
+            self._reply_now(id, _to_legacy_reply(refusal) if is_legacy else refusal)
             return
         match request:
             case w.OperationRequest():
@@ -240,7 +243,7 @@ class ClientProtocol(HelloProtocol):
 
         def done(reply: Any, index: int) -> None:
             if isinstance(reply, r.NotAuthorized):
-                reply = _NOT_AUTHORIZED
+                reply = _refusal(explain(self.permissions(), OPERATE))
             answer = w.Answer(id, index or self.node.machine.applied_index, reply)
             self.write_reply(w.encode_response(answer), size)
 
@@ -253,6 +256,7 @@ class ClientProtocol(HelloProtocol):
         def answered(reply: object, index: int) -> None:
             if isinstance(reply, r.NotAuthorized):
                 self.refused(type(request).__name__)
+                reply = _refusal(explain(self.permissions(), find_need(request)))
             done(downgrade(reply, self._level), index)
 
         return answered
@@ -439,9 +443,9 @@ class ClientProtocol(HelloProtocol):
             self._request_sizes[id] = size
             self.request_started(size)
         if self.node.has_users:
-            self._descriptions[id] = describe(operation)
-            if len(self._descriptions) > MAX_PENDING_REQUESTS + MAX_WAITING_RESERVES:
-                del self._descriptions[next(iter(self._descriptions))]
+            self._operations[id] = request.what
+            if len(self._operations) > MAX_PENDING_REQUESTS + MAX_WAITING_RESERVES:
+                del self._operations[next(iter(self._operations))]
         self._client.submit(
             id, request.answered, request.waiting, operation, id <= self._applied_id
         )
@@ -464,14 +468,17 @@ class ClientProtocol(HelloProtocol):
             if self._acquire_connection():
                 self._attached(reply)
             return
+        answer: Any = reply
         if isinstance(reply, r.NotAuthorized):
             if id == 0:
                 self._reject_unauthenticated()
                 return
-            self.refused(self._descriptions.pop(id, "an operation"))
+            answer = self._operation_refused(id)
         elif id == 0 and isinstance(reply, r.StopNotice) and self._level < reply.since:
             return
-        data = w.encode_response(w.Answer(id, index, reply))
+        elif self._operations and not isinstance(reply, r.Subscribed | r.Pushed):
+            self._operations.pop(id, None)
+        data = w.encode_response(w.Answer(id, index, answer))
         if isinstance(reply, r.TakenOver):
             self.send(data)
             self.finish()
@@ -480,6 +487,14 @@ class ClientProtocol(HelloProtocol):
         else:
             self._waiting_reserves.discard(id)
             self.send(data)
+
+    def _operation_refused(self, id: int) -> w.Failed | r.NotAuthorized:
+        """Log a refused operation. Return the reply, which newer clients receive with a reason."""
+        operation = self._operations.pop(id, None)
+        self.refused("an operation" if operation is None else describe(operation))
+        if self._level < VERSION_0_4_LEVEL:
+            return r.NotAuthorized()
+        return _refusal(explain_commands(self.permissions(), [operation]))
 
     def _watch_silence(self) -> None:
         interval_s = min(self._silence_limit_s, IDLE_TIMEOUT_S)
@@ -510,6 +525,17 @@ def _has_user(permissions: Permissions) -> bool:
     return permissions.user is not None
 
 
+def _can_read_all(permissions: Permissions) -> bool:
+    return permissions.can_read_all
+
+
+def _is_operator(permissions: Permissions) -> bool:
+    return permissions.is_operator
+
+
+#: The grant that satisfies each check.
+_NEEDS: dict[object, Need] = {_can_read_all: READ_ALL, _is_operator: OPERATE}
+
 #: The permission check for each request type, in a cluster with users. Permissions for individual
 #: tubes and jobs are checked when the request is executed.
 REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
@@ -537,9 +563,7 @@ REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
         ),
         _has_user,
     ),
-    **dict.fromkeys(
-        (w.StatusRequest, w.SnapshotsRequest), lambda permissions: permissions.can_read_all
-    ),
+    **dict.fromkeys((w.StatusRequest, w.SnapshotsRequest), _can_read_all),
     **dict.fromkeys(
         (
             w.UsersRequest,
@@ -551,7 +575,7 @@ REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
             w.ScrubRequest,
             *get_args(ClusterRequest),
         ),
-        lambda permissions: permissions.is_operator,
+        _is_operator,
     ),
 }
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from raftd.jobs.auth.permissions import Need
 from raftd.jobs.auth.users import User
 from raftd.jobs.capacity.values import was_evicted
 from raftd.jobs.containers.schedule_table import without_body
@@ -34,6 +35,7 @@ from raftd.server.auth.permissions import (
     estimate_scan_steps,
     hide_unreadable_dead_letter,
 )
+from raftd.server.auth.refusals import OPERATE
 from raftd.server.native.workflows import find_child_results, find_groups, find_wait_reason
 from raftd.wire import client as w
 from raftd.wire.checks import find_problem
@@ -79,6 +81,14 @@ def make_query(read: w.Read, events: JobEventBuffer, get_permissions: Permission
 def _find_required_tube(read: w.Read) -> str:
     """Return the tube for which the request needs read permission, or ""."""
     return read.which.tube if isinstance(read, w.CountRequest) else getattr(read, "tube", "")
+
+
+def find_need(read: w.Read | w.FindRequest) -> Need:
+    """Return the right that a refused read has lacked."""
+    if isinstance(read, w.FindRequest):
+        return Right.READ, read.search.tube
+    tube = _find_required_tube(read)
+    return (Right.READ, tube) if tube else OPERATE
 
 
 def select_page(names: Iterable[str], after: str, limit: int) -> tuple[list[str], bool]:

@@ -9,6 +9,7 @@ from twisted.internet.defer import CancelledError, Deferred
 
 from raftd.common.clock import Clock
 from raftd.jobs import queries
+from raftd.jobs.auth.permissions import Need
 from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.gateway.ordered_channel import ChannelState, Done, OrderedChannel, scan_nothing
@@ -19,6 +20,7 @@ from raftd.schema import replies as r
 from raftd.schema.fallback import to_commands
 from raftd.schema.users import Login
 from raftd.server.auth.permissions import Permissions, submit_login
+from raftd.server.auth.refusals import explain, explain_commands
 from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.site import HttpRequest, do_nothing
 
@@ -26,7 +28,6 @@ from raftd.web.http.site import HttpRequest, do_nothing
 IDLE_SESSION_S = 0.05
 
 _T = TypeVar("_T")
-_REFUSALS = (r.NotAuthorized, r.OverQuota)
 
 
 def has_missed(reply: object) -> bool:
@@ -162,7 +163,10 @@ class Exchange:
 
         def replied(reply: Any, index: int) -> None:
             replies.append(reply)
-            if len(replies) == len(commands) or isinstance(reply, _REFUSALS):
+            if isinstance(reply, r.NotAuthorized):
+                reason = explain_commands(self.permissions(), commands)
+                self._resume(done, Rejected("not-authorized", reason))
+            elif len(replies) == len(commands) or isinstance(reply, r.OverQuota):
                 self._resume(done, reply)
 
         for command in commands:
@@ -193,12 +197,17 @@ class Exchange:
         """Call `make_reply` once the work budget has `steps` steps available. Return the result."""
         return await self.run(lambda done: self.session.local(make_reply, done, steps))
 
-    async def run(self, start: Callable[[Done], None]) -> Any:
-        """Start a request on the session, and return the result that it passes to its callback."""
+    async def run(self, start: Callable[[Done], None], *needs: Need) -> Any:
+        """Start a request on the session, and return the result that it passes to its callback.
+
+        `needs` are the rights that the request checks, which explain a refusal.
+        """
         done = self._start_wait()
         start(lambda result, index: self._resume(done, result))
         self._node.wake()
-        return await done
+        if isinstance(result := await done, r.NotAuthorized):
+            raise Rejected("not-authorized", explain(self.permissions(), *needs))
+        return result
 
     def wait(self, done: Deferred[_T]) -> Deferred[_T]:
         """Arrange for `done` to be cancelled on timeout or disconnect, and return it."""
@@ -214,9 +223,7 @@ class Exchange:
     def _resume(self, done: Deferred[Any], result: object) -> None:
         if done.called:
             return
-        if isinstance(result, r.NotAuthorized):
-            result = Rejected("not-authorized")
-        elif isinstance(result, r.OverQuota):
+        if isinstance(result, r.OverQuota):
             result = Rejected("over-quota", headers=RETRY_SOON)
         if isinstance(result, Rejected):
             done.errback(result)

@@ -18,8 +18,10 @@ import msgspec
 
 from raftd.config import Dashboard
 from raftd.errors import UNDECODABLE
+from raftd.jobs.auth.permissions import Need
 from raftd.node.node import Node
 from raftd.server.auth.permissions import Permissions
+from raftd.server.auth.refusals import OPERATE, READ_ALL, explain
 from raftd.web.auth.cookies import CSRF_HEADER
 from raftd.web.http.problems import Rejected
 from raftd.web.http.site import JSON, HttpRequest
@@ -222,7 +224,8 @@ class Router:
         if method != "GET" and self._is_read_only(call) and not route.changes_only_session:
             raise Rejected("read-only")
         if self._node.has_users and not self._is_allowed(call, route.needs):
-            raise Rejected("not-authorized")
+            need = OPERATE if route.needs is RequiredPermission.OPERATE else READ_ALL
+            raise refuse(Permissions(self._node, call.login), need)
         return route
 
     def _is_read_only(self, call: HttpRequest) -> bool:
@@ -239,6 +242,11 @@ class Router:
         if needs is RequiredPermission.OPERATE:
             return permissions.is_operator
         return needs is RequiredPermission.NONE or permissions.user is not None
+
+
+def refuse(permissions: Permissions, *needs: Need) -> Rejected:
+    """Return the error for a caller who lacks one of these rights."""
+    return Rejected("not-authorized", explain(permissions, *needs))
 
 
 def _read_body(call: HttpRequest, route: Route) -> Any:

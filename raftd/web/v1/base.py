@@ -13,7 +13,6 @@ from raftd.jobs.model import Job, Tube
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.node import Node
-from raftd.schema import replies as r
 from raftd.schema.fallback import to_commands
 from raftd.schema.levels import FEATURE_LEVEL, required_level
 from raftd.schema.operations import ConnectionOperation, Delete, JobsOperation, Put, SetSchedule
@@ -24,7 +23,7 @@ from raftd.server.native.reads import describe_job, select_page
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange, SessionPool, has_missed
 from raftd.web.http.problems import Rejected
-from raftd.web.http.routing import RequiredPermission, RoutedRequest
+from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse
 from raftd.web.v1 import types as s
 from raftd.wire.client import JobInfo
 
@@ -131,7 +130,9 @@ class QueueApi:
             return Rejected("no-such-job")
         if any(permissions.allows(right, job.tube.name) for right in rights):
             return Rejected(otherwise)
-        return Rejected("not-authorized" if permissions.can_read(job.tube.name) else "no-such-job")
+        if not permissions.can_read(job.tube.name):
+            return Rejected("no-such-job")
+        return refuse(permissions, *((right, job.tube.name) for right in rights))
 
     async def _read(
         self,
@@ -149,7 +150,7 @@ class QueueApi:
             if request.needs is RequiredPermission.READ and not request.permissions.can_read(
                 request.parts["tube"]
             ):
-                return r.NotAuthorized()
+                raise refuse(request.permissions, (Right.READ, request.parts["tube"]))
             return query(machine, now_ms)
 
         with self._exchange(request) as exchange:

@@ -9,9 +9,10 @@ from msgspec import Meta, Struct
 from raftd.node.monitoring.ended_jobs import Outcome
 from raftd.node.monitoring.history import TubeSeries
 from raftd.node.monitoring.series import FIELDS, Span
+from raftd.schema.users import Right
 from raftd.server.runtime.slices import run_in_slices
 from raftd.web.http.problems import Rejected
-from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
+from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
 
@@ -161,7 +162,7 @@ class HistoryApi(QueueApi):
         name: str = request.parts["tube"]
         self._check_users_are_known()
         if not request.permissions.can_read(name):
-            raise Rejected("not-authorized")
+            raise refuse(request.permissions, (Right.READ, name))
         return name
 
     def _check_users_are_known(self) -> None:

@@ -19,7 +19,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
 from raftd.web.http.problems import RETRY_SOON, Rejected
-from raftd.web.http.routing import RAW, BadRequest, RoutedRequest, convert, route
+from raftd.web.http.routing import RAW, BadRequest, RoutedRequest, convert, refuse, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
 from raftd.wire.checks import find_problem
@@ -219,7 +219,7 @@ class PutApi(QueueApi):
 
         def query(machine: StateMachine, now_ms: int) -> object:
             if not all(request.permissions.allows(Right.PUT, tube) for tube in put.tubes):
-                return r.NotAuthorized()
+                raise refuse(request.permissions, *((Right.PUT, tube) for tube in put.tubes))
             key = machine.access.scope_key(request.call.login, put.key, now_ms)
             return machine.keys.reply(key, put.fingerprint, now_ms)
 

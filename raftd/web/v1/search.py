@@ -19,6 +19,7 @@ from raftd.limits import (
     MAX_SEARCHED_JOBS,
 )
 from raftd.schema.search import Search, SearchState
+from raftd.schema.users import Right
 from raftd.server.native.reads import describe_job
 from raftd.server.native.search import find_jobs
 from raftd.web.http.problems import Rejected
@@ -214,7 +215,7 @@ class SearchApi(QueueApi):
             raise Rejected("bad-search", problem)
         with self._exchange(request) as exchange:
             start = partial(find_jobs, exchange.session, step, exchange.permissions)
-            found: JobsFound = await exchange.run(start)
+            found: JobsFound = await exchange.run(start, (Right.READ, search.tube))
         machine, permissions = self._node.machine, request.permissions
         now_ms, readable = permissions.now_ms, permissions.readable
         views = []

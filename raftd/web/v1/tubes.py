@@ -25,7 +25,7 @@ from raftd.server.context import ServerContext
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange
 from raftd.web.http.problems import Rejected
-from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
+from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi, find_tube, get_queue
 from raftd.web.v1.tube_listing import TubePage, TubeTable, parse_cursor
@@ -197,7 +197,7 @@ class TubeApi(QueueApi):
 
         def find(machine: StateMachine, now_ms: int, node: int, session: int) -> object:
             if not request.permissions.allows(Right.MANAGE, name):
-                return r.NotAuthorized()
+                raise refuse(request.permissions, (Right.MANAGE, name))
             tube = find_tube(machine, name)
             return [id for _, id in islice(get_queue(tube, state), limit)] if state else []
 

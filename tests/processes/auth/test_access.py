@@ -423,7 +423,7 @@ def test_access_commands_manage_users_grants_and_tokens(cluster, users):
     for command in (["put", "mail", "x", "--url"], ["user", "list", "--endpoint"]):
         result = raftd(*command, pasted)
         assert (result.exit_code != 0, token in result.output) == (True, False)
-    assert "required permission" in raftd("put", "mail.secret", "x", RAFTD_URL=client_url).stderr
+    assert "lacks the right put" in raftd("put", "mail.secret", "x", RAFTD_URL=client_url).stderr
     assert "not authorized" in raftd("user", "list", RAFTD_URL=client_url).stderr
     assert raftd("revoke", "cli", "put", "mail*", "-c", config).exit_code == 0
     assert raftd("revoke", "cli", "put", "mail*", "-c", config).stderr.startswith(

@@ -1,0 +1,107 @@
+"""The text of a refusal: the user, the missing right, the tube, and the command that would help.
+
+The state machine replies only `NotAuthorized`. The client's node derives the reason afterwards. It
+names only the tubes that the client has named itself or may read.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from raftd.jobs.auth.permissions import Need, Requirement
+from raftd.jobs.handlers.transitions import TRANSITIONS
+from raftd.jobs.model import JobState
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema.users import ALL_TUBES, Patterns, Right
+from raftd.server.auth.permissions import Permissions
+
+OPERATE: Need = (Right.OPERATE, ALL_TUBES)
+READ_ALL: Need = (Right.READ, ALL_TUBES)
+
+_MAX_TUBES = 5
+#: The right that an operation needs on the tubes of its jobs, if it is not `work`.
+_JOB_RIGHTS = {o.KickJobs: Right.MANAGE, o.CancelJobs: Right.MANAGE, o.CloseParents: Right.PUT}
+
+
+def explain(permissions: Permissions, *needs: Need) -> str:
+    """Return the reason why a request with these needs was refused."""
+    name = permissions.user
+    user = permissions.node.machine.access.users.get(name or "")
+    if user is None:
+        return "not authorized: the login is not valid, or its user no longer exists"
+    missing = [
+        (right, tube)
+        for right, tube in dict.fromkeys(needs)
+        if not (
+            user.is_allowed_everywhere(right)
+            if tube == ALL_TUBES
+            else permissions.allows(right, tube)
+        )
+    ]
+    if not missing:
+        return (
+            f"not authorized: user {name} may not make this request "
+            "(`raftd user whoami` shows the permissions)"
+        )
+    right, first = missing[0]
+    tubes = [tube for each, tube in missing if each is right][:_MAX_TUBES]
+    denials = [
+        grant.tubes
+        for grant in user.grants
+        if grant.right is right
+        and grant.is_denied
+        and (first == ALL_TUBES or any(map(Patterns([grant.tubes]).matches, tubes)))
+    ]
+    verb, arguments = ("revoke", [*denials, "--deny"]) if denials else ("grant", tubes)
+    command = shlex.join(["raftd", verb, user.name, right, *arguments])
+    place = f" on tube{'s' * (len(tubes) > 1)} {', '.join(tubes)}"
+    if first == ALL_TUBES:
+        place = "" if right is Right.OPERATE else " on all tubes"
+    return (
+        f"not authorized: user {name} lacks the right {right}{place}; "
+        f"an operator can run `{command}`"
+    )
+
+
+def explain_commands(permissions: Permissions, commands: Iterable[Any]) -> str:
+    """Return the reason why one of these commands or operations was refused."""
+    return explain(
+        permissions, *(need for each in commands for need in _find_needs(permissions, each))
+    )
+
+
+def _find_needs(permissions: Permissions, command: Any) -> Iterator[Need]:
+    if isinstance(command, c.Perform | c.Replay | c.ChangeSchedule):
+        command = command.what
+    _, check = TRANSITIONS.get(type(command), (None, None))
+    if isinstance(check, Requirement):
+        for right, tube in check.find(command):
+            # The node can have added a hidden dead letter tube to a policy.
+            is_added = isinstance(command, o.SetPolicies) and right is Right.PUT
+            if not is_added or permissions.can_read(tube):
+                yield right, tube
+    elif isinstance(command, c.Put) and command.tube:
+        yield Right.PUT, command.tube
+    elif isinstance(command, o.SetSchedule) and command.plan is not None:
+        yield from ((Right.MANAGE, command.plan.tube), (Right.PUT, command.plan.tube))
+    for right, id in _find_jobs(command):
+        job = permissions.node.machine.jobs.get(id)
+        if job is not None and permissions.can_read(job.tube.name):
+            is_removal = isinstance(command, o.Delete) and (id, 0) in command.jobs
+            is_removal = is_removal and job.state is not JobState.RESERVED
+            yield Right.MANAGE if is_removal else right, job.tube.name
+
+
+def _find_jobs(command: Any) -> Iterator[tuple[Right, int]]:
+    """Yield the ids of the jobs that a command changes, with the right that this needs."""
+    if isinstance(command, o.Put):
+        yield Right.PUT, command.parent
+    elif isinstance(command, o.DeleteAndPut):
+        yield Right.WORK, command.job[0]
+        yield from ((Right.PUT, put.parent) for put in command.puts)
+    elif isinstance(command, o.JobsOperation):
+        right = _JOB_RIGHTS.get(type(command), Right.WORK)
+        yield from ((right, job if isinstance(job, int) else job[0]) for job in command.jobs)
