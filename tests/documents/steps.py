@@ -67,6 +67,9 @@ STEPS: dict[str, dict[str, Step]] = {
         "pip install": _INSTALL,
         "python docs/celery_example.py": Step(skip="tests/frameworks/test_celery.py runs it"),
         "raftd tube set": _NODE,
+        "raftd user add": Step(
+            before="raftd init operator --out token; export RAFTD_TOKEN=$(<token)"
+        ),
         "RAFTD_FRAMEWORKS": _TESTS,
     },
     "docs/http.md": {
@@ -76,7 +79,7 @@ STEPS: dict[str, dict[str, Step]] = {
             after="raftd put emails again; retry grep '\"put\"' $OUTPUT; kill $PID",
         ),
     },
-    "docs/monitoring.md": {"raftd tls client": Step(before="start_secure_cluster")},
+    "docs/monitoring.md": {"raftd user add": Step(before="start_secure_cluster")},
     "docs/operations.md": {
         "twistd": Step(
             before="configure 10.0.0.{1,2,3}; echo 'insecure: true' >>cluster.yaml",

@@ -5,9 +5,10 @@ from __future__ import annotations
 import click
 
 from raftd.cli.security.access_requests import change_access
+from raftd.cli.security.roles import combine
 from raftd.cli.security.shared_options import force_option, grant_arguments
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.schema.users import AddGrant, Grant, Right
+from raftd.schema.users import AddGrant, Right
 
 
 @click.command(short_help="Grant a right to a user.")
@@ -18,11 +19,11 @@ from raftd.schema.users import AddGrant, Grant, Right
 @force_option
 @admin_options()
 def grant(
-    user: str, right: str, tubes: str, deny: bool, force: bool, cluster: ClusterClient
+    user: str, right: list[Right], tubes: list[str], deny: bool, force: bool, cluster: ClusterClient
 ) -> None:
-    """Grant USER a right on the tubes that match TUBES.
+    """Grant USER each RIGHT on the tubes that match TUBES.
 
-    TUBES is a name or a pattern with one *, which matches any characters.
+    Each of TUBES is a name or a pattern with one *, which matches any characters.
 
     \b
     put      put jobs
@@ -32,5 +33,7 @@ def grant(
              set policies and schedules; replay dead letters
     operate  manage users, cluster members, leadership and backups
     """
-    change_access(cluster, AddGrant(user, Grant(Right(right), tubes, deny)), force=force)
-    click.echo(f"{'denied' if deny else 'granted'} {right} on {tubes} to user {user}")
+    grants = combine(right, tubes, deny)
+    change_access(cluster, *(AddGrant(user, each) for each in grants), force=force)
+    verb = "denied" if deny else "granted"
+    click.echo(f"{verb} {', '.join(right)} on {', '.join(tubes)} to user {user}")

@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
 from raftd.cli.security.access_requests import change_access
+from raftd.cli.security.client_files import (
+    find_certificate_files,
+    format_export,
+    format_url,
+    requires_certificate,
+)
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.security.shared_options import out_option
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
@@ -34,3 +42,23 @@ def init(name: str, out: str | None, cluster: ClusterClient) -> None:
         click.echo(
             f"User {name} has all rights. Authentication is now required for all clients.", err=True
         )
+    if url := _find_url(cluster, name, out):
+        click.echo(f"To connect as {name}:\n    {format_export(url)}", err=True)
+    click.echo(
+        "To add an application, run this where you keep ca.key, if the cluster uses TLS:\n"
+        "    raftd user add NAME --role ROLE --out DIRECTORY",
+        err=True,
+    )
+
+
+def _find_url(cluster: ClusterClient, name: str, token: str | None) -> str:
+    """Return a URL for the new user, or "" if it needs a certificate that is not on this host."""
+    tls, files = cluster.tls, {} if token is None else {"token": Path(token).absolute()}
+    if tls is not None and tls.ca:
+        certified = find_certificate_files(Path(tls.ca).absolute().parent, name)
+        if all(path.exists() for path in certified.values()):
+            return format_url(cluster.addresses, True, certified)
+        files = {"ca": certified["ca"], **files}
+    if requires_certificate(cluster):
+        return ""
+    return format_url(cluster.addresses, tls is not None, files)

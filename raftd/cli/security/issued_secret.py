@@ -19,11 +19,12 @@ DEFAULT_TOKEN = "first"
 
 
 @contextmanager
-def issue_token(path: str | None) -> Iterator[bytes]:
+def issue_token(path: str | None, is_quiet: bool = False) -> Iterator[bytes]:
     """Context manager that yields the hash of a new token, and prints or saves the token.
 
     The token may be the only way to log in. It is therefore written to `path` before the request is
-    sent, and discarded only if the request is known to have had no effect.
+    sent, and discarded only if the request is known to have had no effect. With `is_quiet`,
+    the caller explains how to use the file.
     """
     token = new_token()
     if path is not None:
@@ -38,7 +39,8 @@ def issue_token(path: str | None) -> Iterator[bytes]:
         warn("the outcome is unknown: the token is valid only if the request was applied")
         _print_token(token, path)
         raise
-    _print_token(token, path)
+    if not is_quiet:
+        _print_token(token, path)
 
 
 def _print_token(token: str, path: str | None) -> None:

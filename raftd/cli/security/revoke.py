@@ -5,9 +5,10 @@ from __future__ import annotations
 import click
 
 from raftd.cli.security.access_requests import change_access
+from raftd.cli.security.roles import combine
 from raftd.cli.security.shared_options import force_option, grant_arguments
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.schema.users import Grant, RemoveGrant, Right
+from raftd.schema.users import RemoveGrant, Right
 
 
 @click.command(short_help="Revoke a grant.")
@@ -18,10 +19,11 @@ from raftd.schema.users import Grant, RemoveGrant, Right
 @force_option
 @admin_options()
 def revoke(
-    user: str, right: str, tubes: str, deny: bool, force: bool, cluster: ClusterClient
+    user: str, right: list[Right], tubes: list[str], deny: bool, force: bool, cluster: ClusterClient
 ) -> None:
-    """Revoke the grant that exactly matches USER, RIGHT and TUBES.
+    """Revoke the grants that exactly match USER, RIGHT and TUBES.
 
     The change takes effect immediately, even on open connections.
     """
-    change_access(cluster, RemoveGrant(user, Grant(Right(right), tubes, deny)), force=force)
+    grants = dict.fromkeys(combine(right, tubes, deny))
+    change_access(cluster, *(RemoveGrant(user, each) for each in grants), force=force)

@@ -2,23 +2,38 @@
 
 from __future__ import annotations
 
+import os
+
 import click
 
 from raftd.cli.support.values import Callback
-from raftd.schema.users import Right
+from raftd.schema.users import ALL_TUBES, Right
+
+_RIGHTS = click.Choice([right.value for right in Right])
 
 
-def _parse_tubes(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
-    if value is None and ctx.params.get("right") != "operate":
+def _parse_rights(ctx: click.Context, param: click.Parameter, value: str) -> list[Right]:
+    return [Right(_RIGHTS.convert(name.strip(), param, ctx)) for name in value.split(",")]
+
+
+def _parse_tubes(ctx: click.Context, param: click.Parameter, value: tuple[str, ...]) -> list[str]:
+    if not value and ctx.params.get("right") != [Right.OPERATE]:
         raise click.MissingParameter(ctx=ctx, param=param, message="for all tubes, use '*'")
-    return value or "*"
+    if len(value) > 1 and value[0] in _RIGHTS.choices:
+        raise click.BadParameter(f"{value[0]!r} is a right: separate rights with commas")
+    if len(value) > 1 and all(map(os.path.lexists, value)):
+        raise click.BadParameter(
+            "these are the names of files: quote a pattern, so that the shell does not expand it, "
+            "or name one tube at a time"
+        )
+    return list(value) or [ALL_TUBES]
 
 
 def grant_arguments(command: Callback) -> Callback:
-    """Add the arguments that identify a grant."""
+    """Add the arguments that identify grants. `right` and `tubes` are lists."""
     user = click.argument("user")
-    right = click.argument("right", type=click.Choice([right.value for right in Right]))
-    tubes = click.argument("tubes", required=False, callback=_parse_tubes, metavar="TUBES")
+    right = click.argument("right", callback=_parse_rights, metavar="RIGHT[,RIGHT]...")
+    tubes = click.argument("tubes", nargs=-1, callback=_parse_tubes, metavar="TUBES...")
     return user(right(tubes(command)))
 
 

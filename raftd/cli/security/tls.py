@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-import re
+import shlex
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import urlencode
 
 import click
 
+from raftd.cli.security.client_files import (
+    CERTIFICATE_DAYS,
+    check_certificate_name,
+    find_certificate_files,
+    format_export,
+    format_url,
+    read_authority,
+)
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 
@@ -19,7 +26,10 @@ if TYPE_CHECKING:
     from raftd.pki.authority import CertifiedKey
 
 _DAYS = click.option(
-    "--days", type=click.IntRange(1, 7300), default=365, help="Certificate lifetime in days."
+    "--days",
+    type=click.IntRange(1, 7300),
+    default=CERTIFICATE_DAYS,
+    help="Certificate lifetime in days.",
 )
 _CONFIG = click.option(
     "--config", "-c", type=click.Path(), required=True, help="Cluster configuration file."
@@ -32,7 +42,6 @@ _DIRECTORY = click.option(
 )
 #: Lifetime of the certificate authority in days.
 _AUTHORITY_DAYS = 3_650
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
 
 @click.group(short_help="Manage certificates.")
@@ -82,15 +91,21 @@ def init(config: str, directory: Path | None, days: int) -> None:
     path = "tls" if directory is None else directory.absolute()
     nodes = ", ".join(map(str, loaded.nodes))
     click.echo(f"Created certificates for nodes {nodes} in {target}.")
-    if loaded.tls is not None:
-        return
+    url = _find_url(loaded, target.absolute(), "operator")
     click.echo(
-        "Add to the configuration file:\n\ntls:\n"
-        f"  ca: {path}/ca.pem\n"
-        f"  certificate: {path}/node-{{node}}.pem\n"
-        f"  key: {path}/node-{{node}}.key\n"
-        f"  crl: {path}/crl.pem"
+        "Copy the configuration, ca.pem, crl.pem, node-N.pem and node-N.key to node N, and start "
+        f"the nodes. Then, on the host of a node:\n    raftd init operator --config "
+        f"{shlex.quote(config)}\nTo connect from here:\n    {format_export(url)}",
+        err=True,
     )
+    if loaded.tls is None:  # the settings come last, so that a script can append them
+        click.echo(
+            "Add to the configuration file:\n\ntls:\n"
+            f"  ca: {path}/ca.pem\n"
+            f"  certificate: {path}/node-{{node}}.pem\n"
+            f"  key: {path}/node-{{node}}.key\n"
+            f"  crl: {path}/crl.pem"
+        )
 
 
 _README = """\
@@ -143,7 +158,7 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
             raise CommandRefused(
                 f"--node {id}: node not found in the configuration. Nothing was changed"
             )
-    authority = _read_authority(directory)
+    authority = read_authority(directory)
     for id in node or loaded.nodes:
         name, hosts = f"node-{id}", _find_hosts(loaded, id)
         key = reusable_key(directory, name)
@@ -198,15 +213,7 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
     from raftd.pki.authority import new_client, reusable_key, save
 
     directory = _find_directory(directory, config)
-    if not _NAME.fullmatch(user):
-        raise CommandRefused(
-            f"invalid name {user!r}: must contain only letters, digits, '.', '_' and '-', and "
-            "start with a letter or a digit"
-        )
-    if user in ("ca", "crl") or user.startswith("node-"):
-        raise CommandRefused(
-            f"the name {user!r} is reserved for cluster files. Nothing was changed"
-        )
+    check_certificate_name(user)
     key_path = directory / f"{user}.key"
     if not renew and (key_path.exists() or (directory / f"{user}.pem").exists()):
         raise CommandRefused(
@@ -217,17 +224,20 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
         raise CommandRefused(
             f"{key_path} does not exist: to create it, omit --renew. Nothing was changed"
         )
-    authority = _read_authority(directory)
+    authority = read_authority(directory)
     key = reusable_key(directory, user) if renew else None
     if renew and key is None:
         click.echo(f"generated a new {key_path} because the old key was revoked", err=True)
-    save(directory, user, new_client(authority, load(config).cluster, user, days, key))
-    files = {
-        "ca": f"{directory}/ca.pem",
-        "certificate": f"{directory}/{user}.pem",
-        "key": f"{directory}/{user}.key",
-    }
-    click.echo(f"raftds://HOST:PORT?{urlencode(files, safe='/')}")
+    loaded = load(config)
+    save(directory, user, new_client(authority, loaded.cluster, user, days, key))
+    click.echo(_find_url(loaded, directory, user))
+
+
+def _find_url(config: Config, directory: Path, user: str) -> str:
+    """Return the URL of a user. Its address is a placeholder if no node has a client listener."""
+    addresses = [(node.host, node.client) for node in config.nodes.values() if node.client]
+    url = format_url(addresses, True, find_certificate_files(directory, user))
+    return url if addresses else url.replace("://", "://HOST:PORT", 1)
 
 
 @tls.command(short_help="Revoke certificates and their keys.")
@@ -246,7 +256,7 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
     from raftd.pki.pem import read_certificates
 
     directory = _find_directory(directory, config)
-    authority = _read_authority(directory)
+    authority = read_authority(directory)
     to_revoke = [read_certificates(path)[0] for path in certificates]
     for path, certificate in zip(certificates, to_revoke, strict=True):
         if certificate == authority.certificate:
@@ -353,19 +363,3 @@ def check(config: str, warn: int) -> None:
 def _find_directory(directory: Path | None, config: str) -> Path:
     """Return `directory`, or by default `tls` next to the configuration file."""
     return directory if directory is not None else Path(config).parent / "tls"
-
-
-def _read_authority(directory: Path) -> CertifiedKey:
-    """Read the CA certificate and key. Raises RaftdError."""
-    from raftd.pki.authority import CertifiedKey, read_key
-    from raftd.pki.pem import read_certificates
-
-    if not (directory / "ca.key").exists():
-        raise RaftdError(
-            f"CA key {directory}/ca.key does not exist: specify its directory with --directory"
-        )
-    key = read_key(directory / "ca.key")
-    for certificate in read_certificates(directory / "ca.pem"):
-        if certificate.public_key() == key.public_key():
-            return CertifiedKey(certificate, key)
-    raise RaftdError(f"{directory}/ca.key does not match any certificate in {directory}/ca.pem")

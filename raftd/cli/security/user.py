@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from textwrap import indent
+
 import click
 from msgspec.structs import asdict, replace
 
+from raftd.cli.security import roles
 from raftd.cli.security.access_requests import change_access, request_users
+from raftd.cli.security.client_files import format_export, issue_credentials
 from raftd.cli.security.shared_options import force_option
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.output import (
@@ -19,7 +26,18 @@ from raftd.cli.support.output import (
 from raftd.cli.support.values import read_secret
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
 from raftd.errors import CommandRefused
-from raftd.schema.users import AddUser, Grant, Password, Quota, RemoveUser, SetPassword, SetQuota
+from raftd.schema.users import (
+    AddGrant,
+    AddUser,
+    Change,
+    Grant,
+    Password,
+    Quota,
+    RemoveUser,
+    SetPassword,
+    SetQuota,
+)
+from raftd.wire.checks import find_access_problem
 from raftd.wire.client import UserInfo, UsersFound, WhoAmIRequest
 
 
@@ -28,17 +46,83 @@ def user() -> None:
     """Manage the users of a cluster. To create the first user, run `raftd init`."""
 
 
-@user.command("add", short_help="Add a user.")
+@user.command("add", short_help="Add a user, with a role and credentials.")
 @click.argument("name")
+@click.option(
+    "--role",
+    type=click.Choice(list(roles.ROLES)),
+    multiple=True,
+    help="Role whose rights the user receives. Can be repeated.",
+)
+@click.option(
+    "--tubes",
+    multiple=True,
+    metavar="PATTERN",
+    help="Tubes of the role: a name, or a pattern with one *. Can be repeated.  [default: NAME "
+    "and NAME.*; for monitor, *]",
+)
+@click.option(
+    "--out",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Directory for the user's credentials: a certificate if ca.key is next to ca.pem, "
+    "otherwise a token.",
+)
 @admin_options()
-def user_add(name: str, cluster: ClusterClient) -> None:
-    """Add the user NAME, without any rights. Use `raftd grant` to grant rights.
+def user_add(
+    name: str,
+    role: tuple[str, ...],
+    tubes: tuple[str, ...],
+    out: Path | None,
+    cluster: ClusterClient,
+) -> None:
+    """Add the user NAME, and print their grants, their URL and the settings of their framework.
 
-    The user can log in with a token (`raftd token create`), a password (`raftd user passwd`) or a
-    client certificate with this name (`raftd tls client NAME`).
+    A role is a list of ordinary grants, which `raftd grant` and `raftd revoke` can change. Without
+    --out, create a token (`raftd token create`), a password (`raftd user passwd`) or a client
+    certificate (`raftd tls client NAME`) afterwards.
+
+    \b
+    producer  put jobs
+    worker    run and read jobs
+    celery, dramatiq, taskiq, django
+              send and run tasks, and store and read their results
+    monitor   read tubes, jobs and metrics
     """
-    change_access(cluster, AddUser(name))
-    click.echo(f"user {name} has no rights yet; to grant one, run `raftd grant {name} RIGHT TUBES`")
+    if tubes and not role:
+        raise click.UsageError("--tubes requires --role")
+    if problem := find_access_problem([AddUser(name)]):
+        raise CommandRefused(problem)
+    patterns = {each: tubes or roles.find_default_tubes(each, name) for each in role}
+    found = (grant for each in role for grant in roles.find_grants(each, name, patterns[each]))
+    grants = list(dict.fromkeys(found))
+    changes: list[Change] = [AddUser(name), *(AddGrant(name, grant) for grant in grants)]
+    url = ""
+    with ExitStack() as stack:
+        if out is not None:
+            credentials, url = stack.enter_context(issue_credentials(cluster, name, out))
+            changes += credentials
+        change_access(cluster, *changes)
+    if grants:
+        click.echo(f"User {name} has these grants:\n")
+        click.echo(indent("\n".join(_describe_rights(grants)), "    "))
+    else:
+        click.echo(
+            f"user {name} has no rights yet; to grant one, run `raftd grant {name} RIGHT TUBES`"
+        )
+    if url:
+        click.echo(f"\nThe credentials are in {out}. To use them:\n\n    {format_export(url)}")
+    elif grants:
+        click.echo(f"\nTo log in, run `raftd tls client {name}` or `raftd token create {name}`.")
+    for each in role:
+        if settings := roles.describe_settings(each, name, patterns[each]):
+            click.echo(f"\nThe application needs these settings:\n\n{indent(settings, '    ')}")
+
+
+def _describe_rights(grants: list[Grant]) -> Iterator[str]:
+    """Yield a line for each pattern, with its rights as `raftd grant` accepts them."""
+    for tubes in dict.fromkeys(grant.tubes for grant in grants):
+        rights = ",".join(grant.right for grant in grants if grant.tubes == tubes)
+        yield f"{rights:<22}{tubes}"
 
 
 @user.command("remove", short_help="Remove a user.")

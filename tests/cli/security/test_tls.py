@@ -52,7 +52,7 @@ def test_init_creates_all_certificates_and_overwrites_no_files(directory):
         "  crl: tls/crl.pem\n"
     )
     assert (
-        result.output
+        result.stdout
         == "Created certificates for nodes 1, 2 in tls.\nAdd to the configuration file:\n\n"
         f"tls:\n{names}"
     )
@@ -365,3 +365,10 @@ def test_files_are_created_next_to_the_configuration_file(directory, monkeypatch
         "specify its directory with --directory"
         in run_tls("client me2 -c ../c.yaml -d nowhere").output
     )
+
+
+def test_printed_urls_have_the_addresses_of_the_configuration(directory):
+    (directory / "c.yaml").write_text(CONFIG.replace("peer:", "client: 9, peer:"))
+    start = "raftds://127.0.0.1:9,queue.example:9?ca="
+    assert f"{start}{directory}/tls/ca.pem&" in run_tls("init -c c.yaml").stderr
+    assert run_tls("client shop -c c.yaml").stdout.startswith(f"{start}tls/ca.pem&")

@@ -1,0 +1,151 @@
+"""The files with which a client logs in, and the URL that names them."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import urlencode
+
+from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
+from raftd.cli.support.cluster_options import ClusterClient
+from raftd.cli.support.values import check_does_not_exist
+from raftd.client.admin_connection import LoginFailed, NodeUnreachable, connect_to_any
+from raftd.client.credentials import CredentialFiles
+from raftd.client.tls import TlsFiles
+from raftd.client.url import HostPort
+from raftd.client.url_parameters import SCHEME, SECURE_SCHEME
+from raftd.common.addresses import format_address
+from raftd.errors import CommandRefused, RaftdError
+from raftd.schema.users import AddToken, Change
+from raftd.wire.client import Members, MembersRequest
+
+if TYPE_CHECKING:
+    from raftd.pki.authority import CertifiedKey
+
+#: Default lifetime of a certificate in days.
+CERTIFICATE_DAYS = 365
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+
+#: The files of a URL, by the name of their parameter.
+Files = dict[str, Path]
+
+
+def format_url(addresses: Iterable[HostPort], is_secure: bool, files: Files) -> str:
+    hosts = ",".join(format_address(*address) for address in addresses)
+    query = urlencode(files, safe="/")
+    return f"{SECURE_SCHEME if is_secure else SCHEME}{hosts}{'?' * bool(query)}{query}"
+
+
+def format_export(url: str) -> str:
+    return f"export RAFTD_URL={shlex.quote(url)}"
+
+
+def find_certificate_files(directory: Path, user: str) -> Files:
+    return {
+        "ca": directory / "ca.pem",
+        "certificate": directory / f"{user}.pem",
+        "key": directory / f"{user}.key",
+    }
+
+
+def check_certificate_name(user: str) -> None:
+    """Raise CommandRefused unless the files of a certificate can have this name."""
+    if not _NAME.fullmatch(user):
+        raise CommandRefused(
+            f"invalid name {user!r}: must contain only letters, digits, '.', '_' and '-', and "
+            "start with a letter or a digit"
+        )
+    if user in ("ca", "crl") or user.startswith("node-"):
+        raise CommandRefused(
+            f"the name {user!r} is reserved for cluster files. Nothing was changed"
+        )
+
+
+def read_authority(directory: Path) -> CertifiedKey:
+    """Read the CA certificate and key. Raises RaftdError."""
+    from raftd.pki.authority import CertifiedKey, read_key
+    from raftd.pki.pem import read_certificates
+
+    if not (directory / "ca.key").exists():
+        raise RaftdError(
+            f"CA key {directory}/ca.key does not exist: specify its directory with --directory"
+        )
+    key = read_key(directory / "ca.key")
+    for certificate in read_certificates(directory / "ca.pem"):
+        if certificate.public_key() == key.public_key():
+            return CertifiedKey(certificate, key)
+    raise RaftdError(f"{directory}/ca.key does not match any certificate in {directory}/ca.pem")
+
+
+def requires_certificate(cluster: ClusterClient) -> bool:
+    """Return whether the nodes refuse a client that has no certificate."""
+    if cluster.tls is None or not cluster.tls.certificate:
+        return False
+    tls = TlsFiles(cluster.tls.ca)
+    try:
+        with (
+            suppress(LoginFailed),
+            connect_to_any(cluster.addresses, cluster.timeout_s, tls, CredentialFiles()),
+        ):
+            pass
+    except NodeUnreachable:
+        return True
+    return False
+
+
+@contextmanager
+def issue_credentials(
+    cluster: ClusterClient, user: str, out: Path
+) -> Iterator[tuple[list[Change], str]]:
+    """Write the credentials of a new user, whom the block adds, to the directory `out`.
+
+    The block receives the changes that the credentials need, and the user's URL. They are a
+    certificate if the authority's key is next to its certificate, and otherwise a token. Raises
+    RaftdError.
+    """
+    check_certificate_name(user)
+    out = out.absolute()
+    name = cluster.request(MembersRequest(1), Members).cluster
+    ca = Path(cluster.tls.ca) if cluster.tls is not None and cluster.tls.ca else None
+    if ca is not None and ca.with_name("ca.key").exists():
+        from raftd.pki.authority import new_client, reusable_key, save
+
+        files = find_certificate_files(out, user)
+        key = reusable_key(ca.parent, user)
+        signed = new_client(read_authority(ca.parent), name, user, CERTIFICATE_DAYS, key)
+        _prepare(out, ca, files)
+        yield [], format_url(cluster.addresses, True, files)
+        save(ca.parent, user, signed)  # for `raftd tls renew` and `raftd tls check`
+        save(out, user, signed)
+        return
+    if requires_certificate(cluster):
+        raise CommandRefused(
+            "the nodes require a client certificate, but ca.key is not next to ca.pem: run this "
+            "command where the key is, or omit --out and use a certificate from your own "
+            "authority. Nothing was changed"
+        )
+    files = ({"ca": out / "ca.pem"} if ca is not None else {}) | {"token": out / f"{user}.token"}
+    _prepare(out, ca, files)
+    with issue_token(str(files["token"]), is_quiet=True) as digest:
+        url = format_url(cluster.addresses, cluster.tls is not None, files)
+        yield [AddToken(user, DEFAULT_TOKEN, digest)], url
+
+
+def _prepare(out: Path, ca: Path | None, files: Files) -> None:
+    """Create `out` with a copy of `ca`. Raises CommandRefused if a file would be overwritten."""
+    copy = out / "ca.pem"
+    try:
+        is_copied = ca is not None and copy.is_file() and copy.read_bytes() == ca.read_bytes()
+        for path in files.values():
+            if path != copy or not is_copied:
+                check_does_not_exist(str(path))
+        out.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if ca is not None and not copy.exists():
+            shutil.copyfile(ca, copy)
+    except OSError as error:
+        raise CommandRefused(f"--out {out}: {error.strerror}. Nothing was changed") from None

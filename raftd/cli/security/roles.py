@@ -1,0 +1,84 @@
+"""Roles: the grants that an application needs, and the settings that keep it within them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from raftd.errors import CommandRefused
+from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
+from raftd.schema.users import ALL_TUBES, Grant, Right
+
+_PUT, _WORK, _READ, _MANAGE = Right.PUT, Right.WORK, Right.READ, Right.MANAGE
+
+#: The rights of each role on the application's own tubes.
+ROLES = {
+    "producer": (_PUT,),
+    "worker": (_WORK, _READ),
+    "celery": (_PUT, _WORK, _READ, _MANAGE),
+    "dramatiq": (_PUT, _WORK, _READ),
+    "taskiq": (_PUT, _WORK, _READ),
+    "django": (_PUT, _WORK, _READ),
+    "monitor": (_READ,),
+}
+
+#: The settings of each framework. The user's name is the namespace of its results and exchanges.
+_SETTINGS = {
+    "celery": """\
+app = Celery(broker=os.environ["RAFTD_URL"], backend=os.environ["RAFTD_URL"])
+app.conf.task_default_queue = "{queue}"
+app.conf.result_backend_transport_options = {{"namespace": "{user}"}}
+app.conf.control_exchange = "{user}"
+app.conf.event_exchange = app.conf.event_queue_prefix = "{user}.events\"""",
+    "dramatiq": """\
+broker = RaftdBroker()
+broker.add_middleware(Results(backend=RaftdResultBackend(namespace="{user}")))
+dramatiq.set_broker(broker)
+actor = functools.partial(dramatiq.actor, queue_name="{queue}")""",
+    "taskiq": """\
+broker = RaftdBroker(tube="{queue}")
+broker.with_result_backend(RaftdResultBackend(namespace="{user}"))""",
+    "django": """\
+TASKS = {{"default": {{"BACKEND": "raftd.django.RaftdBackend", "QUEUES": ["{queue}"]}}}}
+task = functools.partial(task, queue_name="{queue}")""",
+}
+
+
+def find_default_tubes(role: str, user: str) -> list[str]:
+    return [ALL_TUBES] if role == "monitor" else [user, f"{user}.*"]
+
+
+def find_grants(role: str, user: str, tubes: Sequence[str]) -> list[Grant]:
+    """Return the grants of a role for the patterns `tubes`. Raises CommandRefused."""
+    grants = combine(ROLES[role], tubes)
+    results = RESULT_TUBE_PREFIX + user
+    if role in ("celery", "dramatiq", "taskiq"):
+        grants += combine((_PUT, _READ, _MANAGE), [results])
+    if role == "celery":
+        if "." in user:
+            raise CommandRefused(
+                f"the name {user!r} has a period, so its mailboxes could match the grants of "
+                "another Celery application: use a hyphen or an underscore. Nothing was changed"
+            )
+        exchanges = [*tubes, f"{user}.events", f"{user}.pidbox", f"reply.{user}.pidbox"]
+        bindings = [f"kombu;{name}" if "*" in name else f"kombu;{name};*" for name in exchanges]
+        grants += combine((_PUT, _READ, _MANAGE), [f"{results};*"])
+        grants += combine(ROLES[role], [f"{user}.events.*", f"*.{user}.pidbox"])
+        grants += combine((_READ, _MANAGE), bindings)
+    return list(dict.fromkeys(grants))
+
+
+def combine(rights: Iterable[Right], tubes: Iterable[str], is_denied: bool = False) -> list[Grant]:
+    """Return a grant of each right on each pattern."""
+    rights = list(rights)
+    return [Grant(right, pattern, is_denied) for pattern in tubes for right in rights]
+
+
+def describe_settings(role: str, user: str, tubes: Sequence[str]) -> str:
+    """Return the Python code that configures the role's framework, or "" if it has none.
+
+    The queue is a name that matches the first pattern.
+    """
+    prefix, star, suffix = tubes[0].partition("*")
+    is_name = not star or (prefix[-1:].isalnum() and not suffix)
+    queue = prefix if is_name else f"{prefix}{user}{suffix}"
+    return _SETTINGS.get(role, "").format(user=user, queue=queue)

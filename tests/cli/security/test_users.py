@@ -1,0 +1,153 @@
+"""`raftd init`, `user add` and `grant`: what they print works, and refusals name the remedy."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import urllib.error
+import urllib.request
+
+import pytest
+
+from raftd.client import Client, NotAuthorized, Successor
+from raftd.testing.local_cluster import LocalCluster
+from tests import forks
+from tests.client.harness import url
+from tests.processes.secure import SecureCluster
+
+pytestmark = pytest.mark.slow
+
+
+def run(cluster, line, user_url=None):
+    arguments = [*shlex.split(line), "--url", user_url or cluster.operator_url]
+    return forks.run("raftd", *arguments, cwd=cluster.directory)
+
+
+def find_url(result):
+    assert result.returncode == 0, result.stderr
+    return shlex.split(re.search("export RAFTD_URL=(.*)", result.stdout + result.stderr)[1])[0]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with LocalCluster(tmp_path_factory.mktemp("users and roles"), 1) as cluster:
+        cluster.leader()
+        cluster.operator_url = find_url(run(cluster, "init root --out root.token", url(cluster)))
+        yield cluster
+
+
+def find_grants(cluster, name):
+    (user,) = json.loads(run(cluster, f"user list {name} --json").stdout)
+    return {(grant["right"], grant["tubes"]) for grant in user["grants"]}
+
+
+def test_roles_are_ordinary_grants(cluster):
+    result = run(cluster, "user add ann --role producer --role worker --tubes 'a*' --out ann")
+    assert re.search(r"put,work,read +a\*", result.stdout)
+    assert find_grants(cluster, "ann") == {("put", "a*"), ("work", "a*"), ("read", "a*")}
+    with Client(find_url(result)) as queue:
+        assert queue.peek(queue.put("answers", "yes")).body == b"yes"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        ("root --out again", "user root already exists"),
+        ("../eve --out again", "user: must be"),
+        ("eve --tubes mail --out again", "--tubes requires --role"),
+        ("eve --role worker --tubes 'a*b*' --out again", "tubes: must be"),
+        ("eu.shop --role celery --out again", "has a period"),
+        ("eve --out root.token/again", "Not a directory"),
+    ],
+)
+def test_rejected_user_leaves_no_credentials(cluster, arguments, error):
+    assert error in run(cluster, f"user add {arguments}").stderr
+    assert not list(cluster.directory.glob("again/*"))
+    assert "does not exist" in run(cluster, "user list eve").stderr
+
+
+def test_several_rights_and_patterns(cluster):
+    run(cluster, "user add bob")
+    run(cluster, "grant bob put,read 'a*' b")
+    run(cluster, "revoke bob put 'a*' b")
+    assert "separate rights with commas" in run(cluster, "grant bob put work mail").stderr
+    assert "quote a pattern" in run(cluster, "grant bob put root.token cluster.yaml").stderr
+    assert find_grants(cluster, "bob") == {("read", "a*"), ("read", "b")}
+
+
+def finish_with_successor(queue):
+    queue.reserve("own", timeout=0).delete(put=[Successor("next", "")])
+
+
+@pytest.mark.parametrize(
+    ("request_", "remedy"),
+    [
+        (lambda queue: queue.put("results;x", ""), "grant NAME put 'results;x'"),
+        (lambda queue: queue.reserve("own", "a", "b", timeout=0), "grant NAME work a b"),
+        (lambda queue: queue.stats("mail"), "grant NAME read mail"),
+        (lambda queue: list(queue.find("mail")), "grant NAME read mail"),
+        (lambda queue: queue.cancel(queue.put("own", "")), "grant NAME manage own"),
+        (lambda queue: queue.delete(queue.put("own", "")), "grant NAME manage own"),
+        (lambda queue: (queue.put("own", ""), finish_with_successor(queue)), "grant NAME put next"),
+        (lambda queue: queue.put("own.secret", ""), "revoke NAME put '*.secret' --deny"),
+    ],
+)
+def test_refusal_names_the_command_that_helps(cluster, tmp_path, request_, remedy):
+    name = f"user{tmp_path.name[-1]}"
+    remedy = remedy.replace("NAME", name)
+    line = f"user add {name} --role django --tubes 'own*' --out {tmp_path}"
+    with Client(find_url(run(cluster, line))) as queue:
+        if "deny" in remedy:
+            run(cluster, f"grant {name} put '*.secret' --deny")
+        with pytest.raises(NotAuthorized, match=f"user {name} lacks the right") as refusal:
+            request_(queue)
+        assert f"`raftd {remedy}`" in str(refusal.value)
+        assert run(cluster, remedy).returncode == 0
+        request_(queue)
+
+
+def test_status_and_http_explain_a_refusal(cluster):
+    user_url = find_url(run(cluster, "user add cat --role producer --out cat"))
+    output = " ".join(run(cluster, "status", user_url).stdout.split())
+    assert "has refused the request" in output
+    assert "`raftd grant cat read '*'`" in output
+    token = (cluster.directory / "cat" / "cat.token").read_text().strip()
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    for path, body, remedy in [
+        ("v1/tubes/mail/jobs", b'{"body": ""}', "put mail"),
+        ("v1/reserve", b'{"tubes": ["cat"]}', "work cat"),
+        ("v1/tubes/cat", None, "read cat"),
+        ("v1/tubes/cat/search", None, "read cat"),
+        ("metrics", None, "read '*'"),
+    ]:
+        address = f"http://127.0.0.1:{cluster.address(1, 'http')[1]}/{path}"
+        with pytest.raises(urllib.error.HTTPError) as refusal:
+            urllib.request.urlopen(urllib.request.Request(address, body, headers))
+        with refusal.value as response:
+            assert f"`raftd grant cat {remedy}`" in json.load(response)["detail"]
+
+
+def test_refusal_does_not_name_a_hidden_dead_letter_tube(cluster):
+    user_url = find_url(run(cluster, "user add dan --role celery --out dan"))
+    run(cluster, "tube set dan max_attempts=2 dead_letter=hidden")
+    with Client(user_url) as queue, pytest.raises(NotAuthorized) as refusal:
+        queue.set_policy("dan", {"max_attempts": 3})
+    assert "hidden" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("verifies_clients", [True, False])
+def test_token_is_issued_only_if_it_suffices(tmp_path, verifies_clients):
+    cluster = SecureCluster(tmp_path, 1)
+    cluster.tls_options = {"verify_clients": verifies_clients}
+    with cluster:
+        cluster.leader()
+        cluster.operator_url = cluster.url()
+        run(cluster, "init tester")
+        result = run(cluster, "user add app --role producer --out app")
+        if verifies_clients:
+            assert "ca.key is not next to ca.pem" in result.stderr
+            assert "does not exist" in run(cluster, "user list app").stderr
+        else:
+            with Client(find_url(result)) as queue:
+                assert queue.put("app", "")

@@ -1,0 +1,139 @@
+"""Applications work with the user, URL and settings that `raftd user add` prints, and no more."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from contextlib import ExitStack
+from textwrap import dedent
+
+import pytest
+
+from raftd.client import Client, NotAuthorized
+from raftd.pki.authority import write
+from tests import forks
+from tests.frameworks.harness import kill
+from tests.processes.secure import SecureCluster
+
+pytestmark = pytest.mark.load
+
+#: For each role: the arguments of its worker, and its program around the printed settings.
+APPLICATIONS = {
+    "celery": (
+        "celery -A store worker --concurrency 1 --task-events",
+        """
+        from celery import Celery, chord
+        PRINTED
+
+        @app.task(name="echo")
+        def echo(value):
+            return value
+
+        def check():
+            assert chord([echo.s(1), echo.s(2)], echo.s()).delay().get(timeout=60) == [1, 2]
+            assert app.control.ping(timeout=20, limit=1)
+        """,
+    ),
+    "dramatiq": (
+        "dramatiq store --processes 1 --threads 1",
+        """
+        import dramatiq
+        from dramatiq.results import Results
+        from raftd.dramatiq import RaftdBroker, RaftdResultBackend
+        PRINTED
+        echo = actor(lambda value: value, actor_name="echo", store_results=True)
+
+        def check():
+            assert echo.send(1).get_result(block=True, timeout=60_000) == 1
+        """,
+    ),
+    "taskiq": (
+        "taskiq worker store:broker --workers 1",
+        """
+        from raftd.taskiq import RaftdBroker, RaftdResultBackend
+        PRINTED
+
+        @broker.task("echo")
+        async def echo(value):
+            return value
+
+        async def send():
+            return (await (await echo.kiq(1)).wait_result(timeout=60)).return_value
+
+        def check():
+            assert asyncio.run(send()) == 1
+        """,
+    ),
+    "django": (
+        "django raftd_worker --settings settings",
+        """
+        import django
+        os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+        django.setup()
+        tasks = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
+        task = importlib.import_module(tasks).task
+        PRINTED
+
+        @task
+        def echo(value):
+            return value
+
+        def check():
+            id = int(echo.enqueue(1).id.partition("-")[0])
+            assert Client().wait(id, 60).outcome == "done"
+        """,
+    ),
+}
+IMPORTS = "import asyncio, functools, importlib, os\nfrom raftd.client import Client\n"
+DJANGO_SETTINGS = "from tests.shop.django_settings import *\n"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with SecureCluster(tmp_path_factory.mktemp("roles"), 1) as cluster:
+        write(cluster.files / "ca.key", cluster.authority.key_pem, is_secret=True)
+        cluster.leader()
+        run(cluster, "init tester")
+        yield cluster
+
+
+def run(cluster, line):
+    result = forks.run("raftd", *shlex.split(line), "--url", cluster.url(), cwd=cluster.directory)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def add_application(cluster, role, name):
+    """Return the URL and the settings of a new user."""
+    output = run(cluster, f"user add {name} --role {role} --out {name}")
+    url = shlex.split(re.search("export RAFTD_URL=(.*)", output)[1])[0]
+    return url, dedent(output.partition("settings:")[2])
+
+
+@pytest.mark.parametrize("role", APPLICATIONS)
+def test_application_works_and_is_isolated(cluster, tmp_path, role):
+    pytest.importorskip(role, reason=f"requires pip install 'raftd[{role}]'")
+    url, settings = add_application(cluster, role, name := f"{role}-shop")
+    other_url, _ = add_application(cluster, role, f"{name}ping")
+    arguments, program = APPLICATIONS[role]
+    program = dedent(program).replace("PRINTED", settings)
+    (tmp_path / "store.py").write_text(IMPORTS + program)
+    if role == "django":
+        (tmp_path / "settings.py").write_text(DJANGO_SETTINGS + settings.strip().splitlines()[0])
+    place = {"cwd": tmp_path, "env": os.environ | {"RAFTD_URL": url}}
+    refusals = cluster.log(1).count("not authorized")
+    with ExitStack() as stack:
+        command = [sys.executable, "-m", *arguments.split()]
+        stack.callback(kill, subprocess.Popen(command, start_new_session=True, **place))
+        subprocess.run([sys.executable, "-c", "import store; store.check()"], check=True, **place)
+        assert cluster.log(1).count("not authorized") == refusals
+        own, other = (stack.enter_context(Client(each)) for each in (url, other_url))
+        tubes = [stats.tube for stats in own.tubes()]
+        assert tubes
+        assert not list(other.tubes())
+        for tube in tubes:
+            with pytest.raises(NotAuthorized, match=f"user {name}ping lacks the right put on"):
+                other.put(tube, "")
