@@ -93,11 +93,6 @@ class ProxiedCluster(LocalCluster):
         """Close the proxy. Must be called from the reactor thread."""
         self.proxy.close()
 
-    def signal(self, node: int, number: signal.Signals) -> None:
-        """Send a signal to a node. Do nothing if the node is not running."""
-        if node in self.running:
-            self.running[node].process.send_signal(number)
-
 
 class Chaos:
     """A run of `raftd chaos`. It prints its progress and results to `console`."""
@@ -164,17 +159,7 @@ class Chaos:
             commit_index = max((status.commit_index for status in self._statuses()), default=0)
             for monitor in self._monitors.values():
                 monitor.close()
-            for node, local in sorted(self._cluster.running.items()):
-                try:
-                    local.stop()
-                except subprocess.TimeoutExpired:
-                    self._problems.append(f"liveness: node {node} did not exit after SIGTERM")
-                    continue
-                # After its service has stopped, twistd sends SIGTERM to itself.
-                if local.process.returncode not in (0, -signal.SIGTERM):
-                    self._problems.append(
-                        f"bug: node {node} exited with status {local.process.returncode}"
-                    )
+            self._problems += stop_nodes(self._cluster)
         return commit_index
 
     def _restart_monitors(self) -> None:
@@ -545,6 +530,21 @@ class Chaos:
                 f"inconclusive: more than {history.MAX_UNKNOWN:.0%} of requests received no reply",
                 style="red",
             )
+
+
+def stop_nodes(cluster: LocalCluster) -> list[str]:
+    """Stop all nodes with SIGTERM. Return a problem for each that does not exit cleanly."""
+    problems = []
+    for node, local in sorted(cluster.running.items()):
+        try:
+            local.stop()
+        except subprocess.TimeoutExpired:
+            problems.append(f"liveness: node {node} did not exit after SIGTERM")
+            continue
+        # After its service has stopped, twistd sends SIGTERM to itself.
+        if local.process.returncode not in (0, -signal.SIGTERM):
+            problems.append(f"bug: node {node} exited with status {local.process.returncode}")
+    return problems
 
 
 def _hash(entries: list[Entry]) -> str:

@@ -235,6 +235,11 @@ class LocalCluster:
         with exit_signals.delay_signals():
             self.running.pop(node).kill()
 
+    def signal(self, node: int, number: signal.Signals) -> None:
+        """Send a signal to a node. Do nothing if the node is not running."""
+        if node in self.running:
+            self.running[node].process.send_signal(number)
+
     def stats(self, node: int) -> dict[str, str] | None:
         """Return a node's statistics, or None if it does not reply.
 

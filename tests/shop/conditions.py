@@ -6,6 +6,7 @@ Combined conditions begin in the order of `CONDITIONS`, because the first need a
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import subprocess
@@ -21,6 +22,8 @@ from tests.shop.storefront import GONE
 #: Free space of a low disk. The threshold is at least 128 MiB.
 LOW_DISK_BYTES = 110 << 20
 BUSY_PACE_S = 0.1
+#: Seconds after which a worker that receives no jobs counts as busy.
+BUSY_TIMEOUT_S = 2
 
 
 @contextmanager
@@ -130,21 +133,39 @@ def exhausted_quota(shop, random):
         shop.cluster.run_command("user", "quota", user, "--jobs", QUOTA)
 
 
-@contextmanager
-def _busy(shop):
-    """Orders rush in, so that the workers have jobs when the block runs."""
-    pace_s = shop.pace_s
+def _when_busy(shop, random, act):
+    """Give the workers a backlog, and call `act` for each as soon as it has started a few steps.
+
+    The workers are suspended while the orders rush in, because the cluster may be down.
+    """
+    pace_s, starts = shop.pace_s, shop.ledger.starts
+    for name in WORKERS:
+        os.killpg(shop.programs[name].pid, signal.SIGSTOP)
     shop.set_pace(min(pace_s, BUSY_PACE_S))
-    shop.run_for(1)
-    yield
+    shop.run_for(2)
     shop.set_pace(pace_s)
+    goals = {name: starts[name] + random.randint(1, 5) for name in WORKERS}
+    for name in WORKERS:
+        os.killpg(shop.programs[name].pid, signal.SIGCONT)
+    end_s = time.monotonic() + BUSY_TIMEOUT_S
+
+    def act_on_busy_workers():
+        for name, goal in list(goals.items()):
+            if starts[name] >= goal or time.monotonic() >= end_s:
+                act(name)
+                del goals[name]
+        return not goals
+
+    shop.wait_for(act_on_busy_workers, "busy workers", interval_s=0.002)
 
 
 def revoked_right(shop, random):
     """The workers may not work, and the storefront may not put, or may not read."""
     right, since_s = random.choice(["put", "read"]), time.time()
-    with _busy(shop):
-        shop.cluster.run_command("revoke", "worker", "work", "*")
+    pace_s = shop.pace_s
+    shop.set_pace(min(pace_s, BUSY_PACE_S))
+    shop.cluster.run_command("revoke", "worker", "work", "*")
+    shop.set_pace(pace_s)
     shop.ledger.allows_gone_results |= right == "read"  # a hidden job is reported as not found
     shop.cluster.run_command("revoke", STOREFRONT, right, "*")
     yield
@@ -219,18 +240,12 @@ def lost_quorum(shop, random):
 
 def terminated_workers(shop, random):
     """Busy workers receive SIGTERM, and are restarted when they have exited."""
-    with _busy(shop):
-        processes = [shop.programs[name] for name in WORKERS]
-        for process in processes:
-            process.terminate()
+    _when_busy(shop, random, shop.terminate)
     yield
-    shop.wait_for_exit(processes)
 
 
 def killed_workers(shop, random):
-    with _busy(shop):
-        for name in WORKERS:
-            shop.kill(name)
+    _when_busy(shop, random, shop.kill)
     shop.start(*WORKERS)
     yield
 

@@ -112,6 +112,7 @@ class Shop(ExitStack):
         #: The ids of jobs that may remain in the queue, because a condition has destroyed them.
         self.destroyed_ids = set()
         self._program_source = program_source
+        self._exiting = []
         self._records = RecordReader(directory)
 
     def __enter__(self):
@@ -175,18 +176,24 @@ class Shop(ExitStack):
                     start_new_session=True,
                 )
 
-    def stop(self, *names):
-        """Send SIGTERM to programs, and wait for them to exit."""
-        processes = [self.programs.pop(name) for name in names]
-        with ExitStack() as stack:
-            for process in processes:
-                stack.callback(_kill_group, process)
-                process.terminate()
-            self.wait_for_exit(processes)
+    def terminate(self, *names):
+        """Send SIGTERM to programs. They must exit before the shop has drained."""
+        for name in names:
+            self._exiting.append(self.programs[name])
+            self.programs[name].terminate()
 
-    def wait_for_exit(self, processes):
+    def stop(self, *names):
+        """Send SIGTERM to programs, and wait for them to exit. They are not restarted."""
+        self.terminate(*names)
+        with ExitStack() as stack:
+            for name in names:
+                stack.callback(_kill_group, self.programs.pop(name))
+            self._wait_for_exits()
+
+    def _wait_for_exits(self):
+        exiting, self._exiting = self._exiting, []
         description = "the workers to exit after SIGTERM"
-        self.wait_for(lambda: all(each.poll() is not None for each in processes), description)
+        self.wait_for(lambda: all(each.poll() is not None for each in exiting), description)
 
     def kill(self, name):
         _kill_group(self.programs.pop(name))
@@ -198,7 +205,7 @@ class Shop(ExitStack):
         (self.directory / "pace.new").write_text("" if pace_s is None else str(pace_s))
         (self.directory / "pace.new").replace(self.directory / "pace")
 
-    def wait_for(self, condition, description, timeout_s=TIMEOUT_S):
+    def wait_for(self, condition, description, timeout_s=TIMEOUT_S, interval_s=0.1):
         """Supervise the shop until `condition` returns a true value. Raises LocalError."""
 
         def check():
@@ -210,7 +217,7 @@ class Shop(ExitStack):
             self.ledger.add(self._records.read())
             return condition()
 
-        return wait_for(check, timeout_s, description, interval_s=0.1)
+        return wait_for(check, timeout_s, description, interval_s)
 
     def run_for(self, seconds):
         end_s = time.monotonic() + seconds
@@ -236,6 +243,7 @@ class Shop(ExitStack):
 
     def drain(self):
         """Close the storefront, and wait until all orders have ended and the tubes are empty."""
+        self._wait_for_exits()
         self.close_storefront()
         self.wait_for(lambda: not self.ledger.open_orders and not self.find_jobs(), "the drain")
 

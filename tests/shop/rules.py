@@ -45,6 +45,8 @@ class Ledger:
         self.open_orders = set()
         #: For each counter, the time at which it began its last acknowledged order.
         self.last_placed_s = {}
+        #: The number of runs, by worker.
+        self.starts = Counter()
         #: The times at which orders were rejected, by the name of the error.
         self.rejections_s = defaultdict(list)
         #: Whether results may be missing, as they may after the memory limit was reached.
@@ -57,6 +59,7 @@ class Ledger:
             event, subject, time_s = record["event"], record["subject"], record["time_s"]
             if event == "started":
                 self.steps[subject].runs.append(record)
+                self.starts[record["worker"]] += 1
             elif event in ("done", "failed", "lost"):
                 getattr(self.steps[subject], f"{event}_s").append(time_s)
             elif event == "killed":

@@ -29,14 +29,11 @@ FAULT_S = 5
 
 @contextmanager
 def _suspended(shop, nodes):
-    processes = [shop.cluster.running[node].process for node in nodes]
-    for process in processes:
-        process.send_signal(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        for process in processes:
-            process.send_signal(signal.SIGCONT)
+    for node in nodes:
+        shop.cluster.signal(node, signal.SIGSTOP)
+    yield
+    for node in nodes:
+        shop.cluster.signal(node, signal.SIGCONT)
 
 
 #: The functions that return a fault as a context manager.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
+from raftd.chaos.run import stop_nodes
 from raftd.errors import RaftdError
 from tests.shop.conditions import CONDITIONS
 
@@ -25,4 +26,4 @@ def run_trial(shop, disturb):
         shop.drain()
     except RaftdError as error:
         problems = [f"stalled: {error}", *(f"stalled: job {job}" for job in shop.find_jobs())]
-    return [*problems, *shop.find_problems()]
+    return [*problems, *stop_nodes(shop.cluster), *shop.find_problems()]
