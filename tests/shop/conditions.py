@@ -11,7 +11,7 @@ import shutil
 import signal
 import subprocess
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from tests.paths import ROOT
 from tests.shop.deployment import DISK_BYTES, POLICIES, QUOTA, STOREFRONT, TUBES, USERS, WORKERS
@@ -48,6 +48,15 @@ def wait_for_job(shop, tube):
     return shop.wait_for(find, f"a job in {tube}")
 
 
+def _flip_bit(path, text):
+    """Flip a bit of `text` in a file. Return whether the file has the text."""
+    with suppress(FileNotFoundError), path.open("r+b") as file:
+        if (offset := file.read().find(text)) >= 0:
+            file.seek(offset)
+            return bool(file.write(bytes([text[0] ^ 1])))
+    return False
+
+
 def damaged_body(shop, random):
     """A bit of one document flips on all nodes."""
     with paused(shop, "documents"):
@@ -56,13 +65,13 @@ def damaged_body(shop, random):
             backup = shop.directory / "snapshot"
             shop.cluster.run_command("backup", backup, node=node, statuses=(0, 3))
             backup.unlink()
-        record("given up", order, shop.directory, steps=[step], outcomes=["dead", GONE])
-        shop.destroyed_ids.add(job.id)
-        for path in shop.directory.glob("disks/*/data/bodies/*.bodies"):
-            with path.open("r+b") as file:
-                if (offset := file.read().find(f"{order}/{step}\n".encode())) >= 0:
-                    file.seek(offset)
-                    file.write(bytes([ord(order[0]) ^ 1]))
+        flips = sum(
+            _flip_bit(path, f"{order}/{step}\n".encode())
+            for path in shop.directory.glob("disks/*/data/bodies/*.bodies")
+        )
+        if flips >= len(shop.cluster.nodes):  # otherwise, a node has an intact copy in memory
+            record("given up", order, shop.directory, steps=[step], outcomes=["dead", GONE])
+            shop.destroyed_ids.add(job.id)
     yield
 
 
