@@ -121,8 +121,6 @@ class Shop(ExitStack):
             self.set_pace(None)
             self.callback(lambda: [self.kill(name) for name in list(self.programs)])
             self.start(*WORKERS, STOREFRONT)
-            self.open()
-            self.drain()  # now each worker has run a job
         except BaseException:
             self.close()
             raise

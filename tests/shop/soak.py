@@ -60,9 +60,10 @@ class Soak:
         self._steps = round(minutes * 60 / STEP_S)
         self._random = random
         self._residents = dict(shop.programs)
-        self._started_s = time.time()
+        self._started_s = 0.0
 
     def run(self):
+        self._started_s = time.time()
         shop, random, visitor = self._shop, self._random, None
         faults, kinds = cycle(random.sample(list(FAULTS), len(FAULTS))), cycle(WORKERS)
         for step in range(self._steps):

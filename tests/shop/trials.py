@@ -21,6 +21,8 @@ def run_trial(shop, disturb):
     problems = []
     try:
         shop.open()
+        shop.drain()  # now each worker has run a job
+        shop.open()
         disturb()
         shop.open()
         shop.drain()
