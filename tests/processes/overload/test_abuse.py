@@ -82,6 +82,7 @@ def test_leader_keeps_leadership_under_abuse(tmp_path, capsys, kind):
     with ProcessCluster(tmp_path, 3) as cluster:
         leader = cluster.wait_for_followers()
         client = cluster.client(leader)
+        assert client.delete(client.put(b"x"))  # one flood deletes job 1, so it must be gone
         memory_before_mb = memory_mb(cluster.running[leader])
         served = 0
         with (
