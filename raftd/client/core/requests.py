@@ -17,7 +17,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -52,6 +52,7 @@ from raftd.wire import client as w
 
 #: A function that receives the reply, or an error.
 Done = Callable[[Any], None]
+_R = TypeVar("_R")
 
 #: Maximum number of requests in flight. It is below the nodes' limit of 128.
 _MAX_IN_FLIGHT = 96
@@ -351,7 +352,7 @@ class Requests(ABC):
             else:  # unsupported by this node's version, so not applied; `_send` will reject it
                 self._unsent.append(self._in_flight.pop(pending.id))
         for read in self._reads.values():
-            self._link.write(read.request, now_s)
+            self._link.write(self._downgrade(read.request), now_s)
         self._job_waits.reconnected()
 
     def _session_ended(self) -> list[Callable[[], object]]:
@@ -474,7 +475,7 @@ class Requests(ABC):
             return
         self._reads[id] = read
         if self.is_attached:
-            self._link.write(read.request, now_s)
+            self._link.write(self._downgrade(read.request), now_s)
 
     def wait(self, job: int, now_s: float, until_s: float, deadline_s: float, done: Done) -> None:
         """Wait for the end of a job until `until_s`, or until `deadline_s` if no node replies."""
@@ -618,4 +619,8 @@ class Requests(ABC):
             [id for id in self._waiting if id < first_id],
             pending.operation,
         )
+        return self._downgrade(request)
+
+    def _downgrade(self, request: _R) -> _R:
+        """Return a request without the fields that an older node would reject."""
         return request if self._level >= FEATURE_LEVEL else downgrade(request, self._level)

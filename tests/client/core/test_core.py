@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
+import msgspec
 import pytest
 
 from raftd.client.core import deletes
@@ -12,6 +13,7 @@ from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, 
 from raftd.limits import MAX_WAITING_RESERVES
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.search import Search
 from raftd.wire import client as w
 from tests.client.core.harness import PUT, Peer, job
 
@@ -409,3 +411,11 @@ def test_job_can_be_finished_after_a_rejected_attempt():
         (request,) = peer.sent()
         peer.reply(request.id, reply)
     assert peer.results[-1] == r.UnchangedJobs([])
+
+
+def test_read_omits_the_fields_that_an_older_node_would_reject():
+    peer = Peer()
+    peer.attach(level=8)
+    peer.core.read(lambda id: w.FindRequest(id, Search("mail")), 0, inf, peer.results.append)
+    _, _, search, *_ = msgspec.msgpack.decode(peer.core.output()[4:])
+    assert search == ["mail", "", "", "", [], "", "", 0]
