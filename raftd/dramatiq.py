@@ -39,6 +39,12 @@ from raftd.client.brokers.attempts import (
     set_attempt,
 )
 from raftd.client.brokers.links import Ending, ResultLinks, is_connected_to
+from raftd.client.brokers.reports import (
+    AttemptReport,
+    ReportedOutcome,
+    delete_reported,
+    describe_attempt,
+)
 from raftd.client.brokers.store import ResultStore
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
@@ -49,6 +55,7 @@ from raftd.client.brokers.support import (
     shared_client,
     to_priority,
 )
+from raftd.client.calls.arguments import traceback as format_traceback
 from raftd.client.errors import CONNECTION_ERRORS
 
 _JOIN_INTERVAL_S = 0.05
@@ -102,11 +109,12 @@ class RaftdBroker(Broker):
             self._worker_threads = min(arguments[0].worker_threads, MAX_PREFETCH)
         elif signal == "process_message" and isinstance(arguments[0], _Message):
             set_attempt(arguments[0].attempt)
-            arguments[0].job.start()
+            arguments[0].start()
         super().emit_before(signal, *arguments, **options)
 
     def emit_after(self, signal: str, *arguments: Any, **options: Any) -> None:
         if signal in ("process_message", "skip_message") and isinstance(arguments[0], _Message):
+            arguments[0].end(is_skipped=signal == "skip_message")
             self._actor_ended(arguments[0], options.get("exception"))
         super().emit_after(signal, *arguments, **options)
         if signal in ("ack", "nack"):
@@ -148,22 +156,23 @@ class RaftdBroker(Broker):
         with _convert_errors(), record_errors():
             self.emit_before("enqueue", message, delay)
             if attempt is not None and attempt.message_id == message.message_id:
-                self._put_retry(message, delay)
+                attempt.retry_id = self._put_retry(message, delay)
                 attempt.error = None  # the retry publishes all messages again
             else:
                 self._put(message, delay)
         self.emit_after("enqueue", message, delay)
         return message
 
-    def _put_retry(self, message: Message, delay: int | None) -> None:
+    def _put_retry(self, message: Message, delay: int | None) -> int:
         try:
-            self._put(message, delay)
+            return self._put(message, delay)
         except TooLarge:
             if not message.options.pop("traceback", None):
                 raise
-            self._put(message, delay)
+            return self._put(message, delay)
 
-    def _put(self, message: Message, delay: int | None) -> None:
+    def _put(self, message: Message, delay: int | None) -> int:
+        """Put a message, and return the id of its job, or 0 if it is unknown."""
         id = publish(
             self.client,
             message.queue_name,
@@ -177,6 +186,7 @@ class RaftdBroker(Broker):
         if id is not None and backend is not None and is_connected_to(self.client, backend.url):
             key = backend.build_message_key(message)
             ResultLinks(self.client, backend.namespace).set(key, id, (delay or 0) / 1000)
+        return id or 0
 
     def _find_result_backend(self, message: Message) -> RaftdResultBackend | None:
         """Return the backend for the result of a message, or None unless raftd stores one."""
@@ -244,10 +254,22 @@ class _Message(MessageProxy):
         self.job = job
         self.error = ""
         self.attempt = _Attempt(self)
+        self._traceback = ""
+        self._retries = self.options.get("retries")  # before the middleware increments it
+        self._started_s = time.monotonic()
+        self._run_s: float | None = None  # None if the message was skipped
+
+    def start(self) -> None:
+        self._started_s = time.monotonic()
+        self.job.start()
+
+    def end(self, is_skipped: bool) -> None:
+        self._run_s = None if is_skipped else time.monotonic() - self._started_s
 
     def stuff_exception(self, exception: BaseException) -> None:
         super().stuff_exception(exception)
         self.error = f"{type(exception).__name__}: {exception}"
+        self._traceback = format_traceback(exception)
 
     def finish(self, has_failed: bool) -> None:
         """Delete the job, unless the message has failed or could not publish another message."""
@@ -260,9 +282,16 @@ class _Message(MessageProxy):
             else:
                 self.job.bury(text, wait=False)
         elif has_failed:
-            self.job.bury(self.error, wait=False)
+            self.job.bury(self.error, traceback=self._traceback, wait=False)
         else:
-            self.job.delete(wait=False)
+            delete_reported(self.job, self._describe())
+
+    def _describe(self) -> AttemptReport:
+        outcome: ReportedOutcome = "cancelled" if self._run_s is None else "done"
+        if self.error:
+            outcome = "retried" if self.attempt.retry_id else "failed"
+        failure = self.error, self._traceback, self.attempt.retry_id
+        return describe_attempt(outcome, self.actor_name, self._retries, self._run_s, *failure)
 
 
 class _Consumer(Consumer):

@@ -143,6 +143,9 @@ MAX_TRACEBACK_LENGTH = 4_096
 MAX_FAILED_ATTEMPTS = 5
 MAX_FAILED_ATTEMPT_LENGTH = 200
 
+#: Maximum length in characters of the name of a framework's task in a report.
+MAX_TASK_NAME_LENGTH = 200
+
 #: Number of hexadecimal digits in the id of a kind of error.
 ERROR_KIND_LENGTH = 12
 

@@ -28,7 +28,7 @@ from taskiq import (
     TaskiqResult,
 )
 from taskiq.depends.progress_tracker import TaskProgress
-from taskiq.exceptions import ResultGetError
+from taskiq.exceptions import NoResultError, ResultGetError
 
 from raftd.client import AsyncClient, AsyncJob, NotAuthorized, RaftdError, ResultGone
 from raftd.client.brokers.attempts import (
@@ -42,6 +42,14 @@ from raftd.client.brokers.attempts import (
 )
 from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.links import Ending, ResultLinks, is_connected_to
+from raftd.client.brokers.reports import (
+    STARTED,
+    AttemptReport,
+    ReportedOutcome,
+    delete_reported,
+    describe_attempt,
+    send_report,
+)
 from raftd.client.brokers.store import AsyncResultStore
 from raftd.client.brokers.support import REFUSED_RETRY_S, SILENCE_LIMIT_S, TASK_TTR_S, check_ttl
 
@@ -72,21 +80,43 @@ class _Attempt(TaskAttempt):
     def __init__(self, client: AsyncClient, job: AsyncJob) -> None:
         super().__init__()
         self._client = client
-        self._acknowledged_s = inf
+        self._started_s, self._acknowledged_s = monotonic(), inf
         self._job = job
         self._runner: asyncio.Task[Any] | None = None
         #: The id of the task, once its function has returned or raised an exception.
         self.ended_id: str | None = None
         #: The exception that the function has raised.
         self.exception: BaseException | None = None
+        #: The task's name, its number of earlier attempts and its duration, once it has ended.
+        self._ending: tuple[str, object, float] | None = None
+        self._is_report_due = False  # whether the job was deleted before the task had ended
 
     def start(self) -> None:
         """Make this the attempt of the current asyncio task."""
         if self._runner is None and (runner := asyncio.current_task()) is not None:
-            self._runner = runner
+            self._runner, self._started_s = runner, monotonic()
             runner.add_done_callback(self._runner_ended)
             set_attempt(self)
             self._job.start()
+
+    def function_ended(self, message: TaskiqMessage) -> None:
+        self.ended_id, duration_s = message.task_id, monotonic() - self._started_s
+        self._ending = message.task_name, message.labels.get("_retries"), duration_s
+
+    def report(self) -> None:
+        """Report the end of a task that was acknowledged early."""
+        if self._is_report_due:
+            self._is_report_due = False
+            send_report(self._job, self._describe())
+
+    def _describe(self) -> AttemptReport:
+        if self._ending is None:
+            return STARTED
+        # A task raises NoResultError to end without a result, for example to requeue itself.
+        if self.exception is None or isinstance(self.exception, NoResultError):
+            return describe_attempt("done", *self._ending)
+        outcome: ReportedOutcome = "retried" if self.retry_id else "failed"
+        return describe_attempt(outcome, *self._ending, self.exception, retry_id=self.retry_id)
 
     async def acknowledge(self) -> None:
         """Delete the job, unless the task could not publish a message."""
@@ -126,7 +156,8 @@ class _Attempt(TaskAttempt):
         elif exception is not None:
             await self._job.fail(exception, default_backoff=True, wait=False)
         else:
-            await self._job.delete(wait=False)
+            self._is_report_due = self._ending is None
+            await delete_reported(self._job, self._describe())
 
 
 def _find_attempt() -> _Attempt | None:
@@ -156,15 +187,17 @@ class _Outcome(TaskiqMiddleware):
         self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException
     ) -> None:
         if (attempt := _find_attempt()) is not None:
-            attempt.ended_id, attempt.exception = message.task_id, exception
+            attempt.function_ended(message)
+            attempt.exception = exception
 
     def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
         if (attempt := _find_attempt()) is None:
             return
         attempt.check_acknowledgement(result.execution_time)
         if attempt.ended_id is None:
-            attempt.ended_id = message.task_id
+            attempt.function_ended(message)
             attempt.error = None  # the function has handled the error
+        attempt.report()
 
 
 def _find_job_options(labels: dict[str, Any]) -> dict[str, Any]:
@@ -242,6 +275,7 @@ class RaftdBroker(AsyncBroker):
             self.result_backend._link(client, message.task_id, id, options.get("delay", 0))
         if (attempt := _find_attempt()) is not None and attempt.ended_id == message.task_id:
             attempt.error = None  # the retry publishes all messages again
+            attempt.retry_id = id
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         if not any(isinstance(middleware, _Outcome) for middleware in self.middlewares):

@@ -32,6 +32,7 @@ _STEPS = Absent("the command repeats the steps until all jobs are processed")
 _NO_SESSION = Absent("requires a client session, and an HTTP request has none")
 _AUTOMATIC = Absent("the client sends it automatically")
 _FRAMEWORKS = Absent("only the result backends of the frameworks use it")
+_BROKERS = (Absent("only the brokers of the frameworks report attempts"),) * 2
 _POLLS = Absent("HTTP clients use long polls instead")
 
 #: The counterparts of each field: in HTTP, and on the command line.
@@ -93,7 +94,10 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
     o.Delete: {
         "jobs": ("delete:token", "delete:token"),
         "result": ("delete:result", "delete:result"),
+        "reports": _BROKERS,
     },
+    o.ReportAttempt: dict.fromkeys(o.ReportAttempt.__struct_fields__, _BROKERS),
+    o.AttemptReport: dict.fromkeys(o.AttemptReport.__struct_fields__, _BROKERS),
     o.Release: {
         "jobs": ("release:token", "release:token"),
         "delay_ms": ("release:delay_s", "release:delay"),

@@ -174,6 +174,27 @@ tests:
         exp_samples:
           - {labels: '{alertname="RaftdTubeNotConsumed", tube="mail"}', value: 1}
 
+  - name: frequent failures and long waits are reported, but not single failures or idle tubes
+    interval: 1m
+    input_series:
+      - {series: 'raftd_tube_failed_ratio{instance="1", tube="mail"}', values: '0.05x10 0.25x10'}
+      - {series: 'raftd_tube_jobs_failed_total{instance="1", tube="mail"}', values: '0+60x21'}
+      - {series: 'raftd_tube_failed_ratio{instance="1", tube="quiet"}', values: '0.5x21'}
+      - {series: 'raftd_tube_jobs_failed_total{instance="1", tube="quiet"}', values: '0+1x21'}
+      - series: 'raftd_tube_wait_seconds{instance="1", tube="mail", quantile="0.95"}'
+        values: '2x9 400x11'
+      - series: 'raftd_tube_wait_seconds{instance="1", tube="quiet", quantile="0.95"}'
+        values: 'NaN NaN NaN'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 21m
+        exp_samples:
+          - {labels: '{alertname="RaftdFailureShareHigh", tube="mail"}', value: 1}
+          - {labels: '{alertname="RaftdJobsWaitLong", tube="mail"}', value: 1}
+
   - name: blocked jobs need no workers, and are reported once nothing runs
     interval: 1m
     input_series:

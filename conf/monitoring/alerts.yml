@@ -242,7 +242,28 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Most attempts in tube {{ $labels.tube }} fail"
-          description: "The dashboard shows the last error of each job."
+          description: "`raftd errors {{ $labels.tube }}` and the dashboard show the errors."
+      - alert: RaftdFailureShareHigh
+        # The second condition ignores single failures in a quiet tube.
+        expr: >-
+          max by (job, cluster, tube) (
+            raftd_tube_failed_ratio > 0.1 and increase(raftd_tube_jobs_failed_total[5m]) >= 10
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $value | humanizePercentage }} of the attempts in tube {{ $labels.tube }} fail
+          description: "`raftd errors {{ $labels.tube }}` and the dashboard show the errors."
+      - alert: RaftdJobsWaitLong
+        expr: max by (job, cluster, tube) (raftd_tube_wait_seconds{quantile="0.95"} > 300)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            5% of the jobs in tube {{ $labels.tube }} wait for at least
+            {{ $value | humanizeDuration }}
+          description: "Add workers, or check whether their running time has increased."
       - alert: RaftdDeadLetters
         # The median ignores a restarted node, whose counter rises while it replays its log.
         expr: >-

@@ -17,6 +17,7 @@ from celery import signals, states
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from kombu.exceptions import EncodeError
 
+from raftd.celery.reports import report_outcome, task_retried, task_revoked
 from raftd.client import Client, Job, RaftdError, StaleToken
 from raftd.client.brokers.attempts import (
     TaskAttempt,
@@ -89,6 +90,13 @@ def _worker_started(sender: Any, **options: Any) -> None:
         from raftd.celery.pools import correct_pool  # only workers need Celery's pools
 
         correct_pool(sender)
+        signals.task_revoked.connect(partial(_task_revoked, ref(sender)), weak=False)
+
+
+def _task_revoked(find_consumer: Callable[[], Any], request: Any, **options: Any) -> None:
+    """Handle a revoked or expired task, for which Celery may not have sent `task_received`."""
+    if (tasks := getattr(find_consumer(), "task_consumer", None)) is not None:
+        task_revoked(tasks.channel, request)
 
 
 def _task_received(sender: Any, request: Any, **options: Any) -> None:
@@ -101,7 +109,9 @@ def _task_received(sender: Any, request: Any, **options: Any) -> None:
     job = _JobKey(*map(int, request.message.delivery_tag.split(".")))
     request.request_dict["properties"] = {**request.message.properties, "raftd_job": job}
     request.on_timeout = partial(_time_limit_exceeded, ref(request))
-    if (held := channel.find_job(request.message.delivery_tag)) and held.time_limit:
+    if held := channel.find_job(request.message.delivery_tag):
+        report_outcome(request, held)
+    if held and held.time_limit:
         request.on_accepted = partial(_task_accepted, ref(request), held)
     if held and not request.task.acks_late:
         _early_ack_warning.check(channel.connection.raftd, held.tube)
@@ -184,5 +194,6 @@ signals.beat_init.connect(_beat_started)
 signals.worker_ready.connect(_worker_started)
 signals.task_received.connect(_task_received)
 signals.task_prerun.connect(_task_started)
+signals.task_retry.connect(task_retried)
 signals.task_postrun.connect(_task_ended)
 signals.task_internal_error.connect(_internal_error_raised)

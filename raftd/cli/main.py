@@ -19,6 +19,7 @@ from raftd.cli.jobs.bury import bury
 from raftd.cli.jobs.cancel import cancel
 from raftd.cli.jobs.dead_letter import dead_letter
 from raftd.cli.jobs.delete import delete
+from raftd.cli.jobs.errors import errors
 from raftd.cli.jobs.job import job, jobs
 from raftd.cli.jobs.kick import kick
 from raftd.cli.jobs.parent import parent
@@ -78,6 +79,7 @@ class _Main(click.Group):
         peek,
         job,
         jobs,
+        errors,
         tubes,
         stats,
         work,

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
         Unreachable,
     )
     from raftd.client.results import (
+        ErrorStats,
         FailedAttempt,
         Finished,
         GroupStats,
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
         UniquePutResult,
     )
     from raftd.client.retry import Duration, Retry
+    from raftd.schema.figures import Figures
     from raftd.schema.operations import Action, Selection
     from raftd.schema.replies import Children
     from raftd.wire.policy_document import Backoff, PolicyDocument, TubePolicy
@@ -78,6 +80,7 @@ _SOURCES = (
     "client.blocking",
     "wire.policy_document",
     "schema.replies",
+    "schema.figures",
 )
 __all__ = [
     "Action",
@@ -92,7 +95,9 @@ __all__ = [
     "Conflict",
     "Draining",
     "Duration",
+    "ErrorStats",
     "FailedAttempt",
+    "Figures",
     "Finished",
     "GroupStats",
     "Job",

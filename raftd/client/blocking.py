@@ -41,6 +41,7 @@ from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.drivers.thread import ThreadDriver, ThreadSubscription
 from raftd.client.errors import LostReservation, OutcomeUnknown, Refused, Unreachable
 from raftd.client.results import (
+    ErrorStats,
     GroupStats,
     JobInfo,
     JobResult,
@@ -55,6 +56,7 @@ from raftd.client.verdicts import Bury, Retry, Snooze
 from raftd.errors import RaftdError
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.schema.figures import Figures
 from raftd.schema.operations import Action, QueuedState, Selection
 from raftd.schema.search import SearchState
 from raftd.wire.policy_document import PolicyDocument, TubePolicy
@@ -813,6 +815,7 @@ class Client(ThreadDriver):
         origin: str = "",
         group: str = "",
         parent: int = 0,
+        error_kind: str = "",
     ) -> Iterator[JobInfo]:
         """Return the jobs in a tube that meet all conditions, in id order, reading in steps.
 
@@ -820,8 +823,11 @@ class Client(ThreadDriver):
         any value if it is "". `state` is `ready`, `delayed`, `reserved`, `buried` or `dead`, which
         includes the jobs that died in the tube and were moved. `origin` selects the dead letters
         from that tube. `group` must match exactly, and `parent` selects the children of that job
-        that have not ended, or its dead children if `state` is `dead`."""
-        search = job_calls.check_search(tube, state, body, error, headers, origin, group, parent)
+        that have not ended, or its dead children if `state` is `dead`. The state `failed` is like
+        `dead`, but includes buried jobs. `error_kind` is an id from `errors`."""
+        search = job_calls.check_search(
+            tube, state, body, error, headers, origin, group, parent, error_kind
+        )
         return self._paginate(partial(job_calls.find, search), 0)
 
     def peek_next(self, tube: str, state: str = "ready") -> JobInfo | None:
@@ -850,6 +856,17 @@ class Client(ThreadDriver):
     def stats(self, tube: str) -> Stats | None:
         """Return the statistics of a tube, or None if it does not exist."""
         return self._call(tube_calls.stats(tube))
+
+    def figures(self, *tubes: str) -> dict[str, Figures]:
+        """Return the figures of the last four to five minutes for each readable tube in `tubes`."""
+        found: dict[str, Figures] = {}
+        for call in tube_calls.figures(tubes):
+            found |= self._call(call)
+        return found
+
+    def errors(self, tube: str) -> list[ErrorStats]:
+        """Return the kinds of errors in a tube in the last week, most recent failures first."""
+        return self._call(tube_calls.errors(tube))
 
     def groups(self, tube: str, limit: int = 20) -> list[GroupStats]:
         """Return up to `limit` (at most 100) of a tube's largest groups, the largest first."""

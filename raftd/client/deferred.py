@@ -43,6 +43,7 @@ from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.drivers.twisted import TwistedDriver, TwistedSubscription, collect, start
 from raftd.client.errors import LostReservation, OutcomeUnknown, Refused, Unreachable
 from raftd.client.results import (
+    ErrorStats,
     GroupStats,
     JobInfo,
     JobResult,
@@ -57,6 +58,7 @@ from raftd.client.verdicts import Bury, Retry, Snooze
 from raftd.errors import RaftdError
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.schema.figures import Figures
 from raftd.schema.operations import Action, QueuedState, Selection
 from raftd.schema.search import SearchState
 from raftd.wire.policy_document import PolicyDocument, TubePolicy
@@ -870,6 +872,7 @@ class TwistedClient(TwistedDriver):
         origin: str = "",
         group: str = "",
         parent: int = 0,
+        error_kind: str = "",
     ) -> Deferred[list[JobInfo]]:
         """Return the jobs in a tube that meet all conditions, in id order, reading in steps.
 
@@ -877,8 +880,11 @@ class TwistedClient(TwistedDriver):
         any value if it is "". `state` is `ready`, `delayed`, `reserved`, `buried` or `dead`, which
         includes the jobs that died in the tube and were moved. `origin` selects the dead letters
         from that tube. `group` must match exactly, and `parent` selects the children of that job
-        that have not ended, or its dead children if `state` is `dead`."""
-        search = job_calls.check_search(tube, state, body, error, headers, origin, group, parent)
+        that have not ended, or its dead children if `state` is `dead`. The state `failed` is like
+        `dead`, but includes buried jobs. `error_kind` is an id from `errors`."""
+        search = job_calls.check_search(
+            tube, state, body, error, headers, origin, group, parent, error_kind
+        )
         return self._paginate(partial(job_calls.find, search), 0)
 
     def peek_next(self, tube: str, state: str = "ready") -> Deferred[JobInfo | None]:
@@ -907,6 +913,21 @@ class TwistedClient(TwistedDriver):
     def stats(self, tube: str) -> Deferred[Stats | None]:
         """Return the statistics of a tube, or None if it does not exist."""
         return self._call(tube_calls.stats(tube))
+
+    def figures(self, *tubes: str) -> Deferred[dict[str, Figures]]:
+        """Return the figures of the last four to five minutes for each readable tube in `tubes`."""
+
+        async def run() -> dict[str, Figures]:
+            found: dict[str, Figures] = {}
+            for call in tube_calls.figures(tubes):
+                found |= await self._call(call)
+            return found
+
+        return start(run())
+
+    def errors(self, tube: str) -> Deferred[list[ErrorStats]]:
+        """Return the kinds of errors in a tube in the last week, most recent failures first."""
+        return self._call(tube_calls.errors(tube))
 
     def groups(self, tube: str, limit: int = 20) -> Deferred[list[GroupStats]]:
         """Return up to `limit` (at most 100) of a tube's largest groups, the largest first."""

@@ -50,6 +50,27 @@ class Stats(msgspec.Struct, frozen=True):
     groups: int = 0
 
 
+class ErrorStats(msgspec.Struct, frozen=True):
+    """The failed attempts with one kind of error in a tube.
+
+    `title` is the error without numbers and ids, and `place` the file and function that raised it,
+    or "". `recent` counts the last five minutes, and `tasks` counts by the name of a framework's
+    task. `job`, `error` and `traceback` belong to the last failure.
+    """
+
+    id: str
+    title: str
+    place: str
+    count: int
+    recent: int
+    first_at: datetime
+    last_at: datetime
+    tasks: dict[str, int]
+    job: int
+    error: str
+    traceback: str
+
+
 class GroupStats(msgspec.Struct, frozen=True):
     """Statistics of a group. `jobs` counts its jobs in all states, and `ready` excludes `blocked`.
 

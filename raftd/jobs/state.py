@@ -39,6 +39,7 @@ from raftd.jobs.workflows.tables import Workflows
 from raftd.limits import MAX_ERROR_LENGTH, MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.schema import replies as r
 from raftd.schema.commands import LowMemory, Settings
+from raftd.schema.operations import AttemptReport
 
 DEFAULT_TUBE = "default"
 
@@ -59,6 +60,9 @@ class MeasurementListener:
 
     def job_moved(self, source: Tube, target: Tube) -> None:
         pass
+
+    def attempt_reported(self, tube: str, id: int, report: AttemptReport, is_delete: bool) -> None:
+        """With `is_delete`, the report replaces the success of the deletion that follows."""
 
 
 class Clients:

@@ -30,6 +30,7 @@ from raftd.client import (
 )
 from raftd.client.brokers.attempts import current_attempt, persist, publish
 from raftd.client.brokers.bounded import bound_outside_worker
+from raftd.client.brokers.reports import STARTED, AttemptReport, delete_reported
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
     REFUSED_RETRY_S,
@@ -79,15 +80,18 @@ class QoS(virtual.QoS):
     """The unacknowledged messages of a channel."""
 
     def ack(self, delivery_tag: str) -> None:
-        self.channel.finish(delivery_tag, Job.delete)
+        if (report := self.channel.find_report(delivery_tag)) is None:
+            self.channel.finish(delivery_tag, Job.delete)
+        else:
+            self.channel.finish(delivery_tag, delete_reported, report)
         super().ack(delivery_tag)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """Bury the message's job, or requeue it and record a failed attempt."""
-        if requeue:
-            self.channel.finish(delivery_tag, Job.fail, "requeued by the worker")
-        else:
-            self.channel.finish(delivery_tag, Job.bury, "rejected by the worker")
+        method, action = (Job.fail, "requeued") if requeue else (Job.bury, "rejected")
+        report = self.channel.find_report(delivery_tag) or STARTED
+        error = report.error or f"{action} by the worker"
+        self.channel.finish(delivery_tag, partial(method, traceback=report.traceback), error)
         super().ack(delivery_tag)
 
 
@@ -126,6 +130,7 @@ class Channel(virtual.Channel):
         self._consumed: set[str] = set()  # auto-delete queues that this channel has consumed
         self._exclusive: set[str] = set()  # queues that are deleted with the channel
         self._unfinished: dict[str, Job] = {}  # by delivery tag
+        self._reports: dict[str, AttemptReport] = {}  # for these jobs, by delivery tag
         self._is_refused = False  # whether the channel pauses after a refused subscription
 
     @property
@@ -189,6 +194,8 @@ class Channel(virtual.Channel):
             )
             if id is not None and len(tubes) == 1:
                 self.last_put = SentJob(id, job_options["run_at"])
+                if message["headers"].get("retries") and (attempt := current_attempt.get()):
+                    attempt.retry_id = id
 
     # -- consume ------------------------------------------------------------------------------
 
@@ -327,10 +334,20 @@ class Channel(virtual.Channel):
         """Return the job of a message, or None if the message is finished."""
         return self._unfinished.get(tag)
 
+    def set_report(self, tag: str, report: AttemptReport) -> None:
+        """Set the report that is sent when a message is acknowledged. Any thread can call this."""
+        self._reports[tag] = report
+        if tag not in self._unfinished:
+            self._reports.pop(tag, None)
+
+    def find_report(self, tag: str) -> AttemptReport | None:
+        return self._reports.get(tag)
+
     def finish(self, tag: str, method: Callable[..., None], *arguments: Any) -> None:
         """Call `method`, such as `Job.delete`, on a message's job without waiting for a reply."""
         self._transport.check_process()
         if (job := self._unfinished.pop(tag, None)) is not None:
+            self._reports.pop(tag, None)
             method(job, *arguments, wait=False)
             if self._takes_turns:
                 self._transport.wake()

@@ -18,6 +18,7 @@ Invariants:
   of log time.
 
 Read `operations.py`, `replies.py` and `commands.py`, then `policy.py`, `users.py` and `search.py`
-for the structs in requests. `levels.py` determines the level that a value requires, and converts
-values for older readers. `fallback.py` chooses the commands that carry a connection's operation.
+for the structs in requests, and `figures.py` for measurements. `levels.py` determines the level
+that a value requires, and converts values for older readers. `fallback.py` chooses the commands
+that carry a connection's operation.
 """

@@ -167,11 +167,44 @@ class Cancel(_Operation, frozen=True, tag=5):
     ask: int
 
 
+ReportedOutcome = Literal["started", "done", "failed", "retried", "cancelled"]
+
+
+class AttemptReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How the task of a framework has ended. It affects only the figures that nodes observe.
+
+    The outcome "started" announces a `ReportAttempt`. `attempts` includes the attempts of earlier
+    jobs of the task, and `retry` is the job for its next attempt, or 0.
+    """
+
+    outcome: ReportedOutcome
+    task: str = ""
+    attempts: int = 1
+    run_ms: int | None = None
+    error: str = ""
+    traceback: str = ""
+    retry: int = 0
+
+
 class Delete(_Operation, frozen=True, tag=6):
-    """Delete jobs. `result` is stored if the tube's policy retains finished jobs."""
+    """Delete jobs. `result` is stored if the tube's policy retains finished jobs.
+
+    `reports` are by job id. If there are several, none can have an error or a traceback.
+    """
 
     jobs: list[JobAndToken]
     result: Annotated[bytes, Since(4)] = b""
+    reports: Annotated[dict[int, AttemptReport] | None, Since(9, is_optional=True)] = None
+
+
+class ReportAttempt(_Operation, frozen=True, tag=29):
+    """Report the end of a task whose job was deleted when it started. This changes no job."""
+
+    since = 9
+
+    tube: str
+    id: int
+    report: AttemptReport
 
 
 class DeleteAndPut(_Operation, frozen=True, tag=28):
@@ -456,4 +489,4 @@ ConnectionOperation = (
 )
 
 #: Client protocol operations.
-Operation = ConnectionOperation | Subscribe | Flow | Cancel | End
+Operation = ConnectionOperation | Subscribe | Flow | Cancel | End | ReportAttempt

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Mapping
 from functools import partial
 from heapq import nlargest
+from math import nan
 from operator import attrgetter
 from typing import Any
 
@@ -209,7 +210,7 @@ class NodeCollector(Collector):
             by_tube = {tube: getattr(counts, count) for tube, counts in tubes.items()}
             yield _counter(f"raftd_tube_jobs_{name}", text, by_tube, "tube")
         recent = {tube: node.history.recent(tube) for tube in tubes}
-        shares = {tube: f.failed_share for tube, f in recent.items() if f.failed_share is not None}
+        shares = {tube: _or_nan(figures.failed_share) for tube, figures in recent.items()}
         text = "Share of failed attempts in the last five minutes."
         yield _gauge("raftd_tube_failed_ratio", text, shares, "tube")
         for name, text in (
@@ -217,10 +218,9 @@ class NodeCollector(Collector):
             ("run", "Duration of attempts in the last five minutes."),
         ):
             times = {
-                (tube, quantile): seconds
+                (tube, quantile): _or_nan(getattr(figures, field))
                 for tube, figures in recent.items()
                 for quantile, field in (("0.5", f"{name}_p50_s"), ("0.95", f"{name}_p95_s"))
-                if (seconds := getattr(figures, field)) is not None
             }
             yield _gauge(f"raftd_tube_{name}_seconds", text, times, "tube", "quantile")
 
@@ -256,6 +256,10 @@ class NodeCollector(Collector):
         yield _counter("raftd_refusals", text, refusals, "listener", "reason")
         text = "Uptime of this process."
         yield _gauge("raftd_uptime_seconds", text, time.monotonic() - context.started_s)
+
+
+def _or_nan(value: float | None) -> float:
+    return nan if value is None else value
 
 
 def _family(

@@ -32,6 +32,7 @@ from raftd.limits import (
     MAX_REPLAY_JOBS,
     MAX_SCHEDULE_NAME_LENGTH,
     MAX_SEARCH_LENGTH,
+    MAX_TASK_NAME_LENGTH,
     MAX_TRACEBACK_LENGTH,
     MAX_UNIQUE_KEY_LENGTH,
     MAX_USER_NAME_LENGTH,
@@ -71,7 +72,12 @@ INVALID_TUBE = f"tube: must be {TUBE_NAME}"
 
 #: The structs that operations contain.
 _Part = (
-    operations.NewJob | operations.Unique | operations.Selection | operations.Plan | PolicyChange
+    operations.NewJob
+    | operations.Unique
+    | operations.Selection
+    | operations.Plan
+    | PolicyChange
+    | operations.AttemptReport
 )
 #: Validates a field, given its name and value.
 _Check = Callable[[str, Any], str]
@@ -114,6 +120,15 @@ def _check_successors(name: str, puts: list[operations.Put]) -> str:
     count = sum(len(put.jobs) for put in puts)
     problems = map(find_problem, puts)
     return _check_count(name, count, MAX_JOBS_PER_PUT) or next(filter(None, problems), "")
+
+
+def _check_reports(name: str, reports: dict[int, operations.AttemptReport]) -> str:
+    if len(reports) > 1 and any(report.error or report.traceback for report in reports.values()):
+        return f"{name}: an error requires a single report"
+    problems = map(find_problem, reports.values())
+    return _check_count(name, len(reports), MAX_JOBS_PER_OPERATION) or next(
+        filter(None, problems), ""
+    )
 
 
 @cache
@@ -248,6 +263,9 @@ _CHECKS: dict[str, _Check] = {
     "headers": _check_headers,
     "group": _max_length(MAX_GROUP_LENGTH),
     "puts": _check_successors,
+    "reports": _check_reports,
+    "task": _max_length(MAX_TASK_NAME_LENGTH),
+    "attempts": _up_to(_U32),
     "fraction": _up_to(1),
     "text": _max_length(MAX_PROGRESS_LENGTH),
     "ids": _unless_empty(_list_of(_check_job_id, MAX_REPLAY_JOBS)),
@@ -258,13 +276,14 @@ _CHECKS: dict[str, _Check] = {
     **dict.fromkeys(("to", "origin"), _unless_empty(_check_tube)),
     **dict.fromkeys(("cron", "zone"), _max_length(_MAX_CRON_CHARACTERS)),
     **dict.fromkeys(("credit", "concurrency"), _up_to(MAX_CREDIT)),
-    **dict.fromkeys(("job", "unique", "which", "plan"), _check_part),
+    **dict.fromkeys(("job", "unique", "which", "plan", "report"), _check_part),
     **dict.fromkeys(
         ("delay_ms", "ttr_ms", "ttl_ms", "timeout_ms", "pause_ms", "for_ms", "time_limit_ms"),
         _up_to(_MAX_MS),
     ),
-    **dict.fromkeys(("open_ms", "max_delay_ms"), _up_to(_MAX_MS)),
+    **dict.fromkeys(("open_ms", "max_delay_ms", "run_ms"), _up_to(_MAX_MS)),
     **dict.fromkeys(("parent", "at_ms", "from_ms", "before_ms", "version"), _up_to(_MAX_ID)),
+    **dict.fromkeys(("id", "retry"), _up_to(_MAX_ID)),
     **dict.fromkeys(("ask", "subscription", "received", "after", "up_to"), _up_to(_MAX_ID)),
 }
 #: Checks for fields whose meaning depends on the struct.

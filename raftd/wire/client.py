@@ -14,6 +14,7 @@ import msgspec
 from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration
+from raftd.schema.figures import Figures
 from raftd.schema.levels import Since
 from raftd.schema.operations import Headers, Operation, Plan, Selection
 from raftd.schema.policy import Policy
@@ -345,6 +346,22 @@ class ChildResultsRequest(_Request, frozen=True, tag=40):
     after: int = 0
 
 
+class FiguresRequest(_Request, frozen=True, tag=43):
+    """Request the node's recent figures for up to 100 tubes. The reply is a `FiguresFound`."""
+
+    since = 9
+
+    tubes: list[str]
+
+
+class ErrorsRequest(_Request, frozen=True, tag=44):
+    """Request the kinds of errors that the node has seen in a tube. The reply is `ErrorsFound`."""
+
+    since = 9
+
+    tube: str
+
+
 class AuditRequest(_Request, frozen=True, tag=32):
     """Request up to `limit` audit records before number `before` (0: the newest).
 
@@ -381,6 +398,8 @@ Read = (
     | BackupJobRequest
     | UniqueRequest
     | GroupsRequest
+    | FiguresRequest
+    | ErrorsRequest
     | ChildResultsRequest
     | NextRequest
     | TubesRequest
@@ -757,6 +776,44 @@ class TubesFound(_Message, frozen=True, tag=47):
     has_more: bool
 
 
+class FiguresFound(_Message, frozen=True, tag=67):
+    """The figures of the last four to five minutes, for the tubes that the client can read."""
+
+    since = 9
+
+    tubes: dict[str, Figures]
+
+
+class ErrorInfo(_Message, frozen=True):
+    """The failed attempts with one kind of error. `first_ms` and `last_ms` are log time.
+
+    `recent` counts the last five minutes, and `tasks` counts by task name. `job`, `error` and
+    `traceback` belong to the last failure.
+    """
+
+    since = 9
+
+    id: str
+    title: str
+    place: str
+    count: int
+    recent: int
+    first_ms: int
+    last_ms: int
+    tasks: dict[str, int]
+    job: int
+    error: str
+    traceback: str
+
+
+class ErrorsFound(_Message, frozen=True, tag=68):
+    """Kinds of errors, sorted by `recent`, and then by `last_ms`."""
+
+    since = 9
+
+    errors: list[ErrorInfo]
+
+
 class JobEvent(_Message, frozen=True):
     """A job event.
 
@@ -910,6 +967,8 @@ NodeReply = (
     | Waited
     | ChildResults
     | GroupsFound
+    | FiguresFound
+    | ErrorsFound
     | TubesFound
     | History
 )

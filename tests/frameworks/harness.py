@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
 import sys
 from contextlib import suppress
 
+from raftd.client import Client
+from raftd.client.brokers.support import shared_client
 from raftd.client.core.core import Core
+from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire import client as w
 from tests.client.harness import url
 from tests.frameworks import backlog
 
+WAIT_S = 60
 APP = f"{backlog.__name__}:app"
 #: Arguments of Python that start a worker.
 WORKERS = {
@@ -44,6 +49,55 @@ def kill(worker):
     with suppress(ProcessLookupError):
         os.killpg(worker.pid, signal.SIGKILL)
     worker.wait()
+
+
+class CeleryWorker:
+    """A node, a worker, and an application that sends tasks."""
+
+    def __init__(self, directory, stack):
+        import celery
+
+        self.directory, self.stack = directory, stack
+        self.cluster = stack.enter_context(LocalCluster(directory, 1, session_timeout_ms=60_000))
+        self.url = url(self.cluster)
+        self.queue = stack.enter_context(Client(self.url))
+        self.app = stack.enter_context(
+            celery.Celery(broker=self.url, backend=self.url, set_as_current=False)
+        )
+        self.cluster.leader()
+        stack.enter_context(shared_client(self.url))  # the client of the application
+
+    def start(self, *options, **settings):
+        self.process = subprocess.Popen(
+            [
+                *(sys.executable, "-m", "celery", "-A", "tests.frameworks.pool_tasks", "worker"),
+                *("--without-mingle", "--loglevel=info", "--concurrency=1", *options),
+            ],
+            cwd=self.directory,
+            env=os.environ | {"RAFTD_URL": self.url, "WORKER_SETTINGS": json.dumps(settings)},
+            stdout=self.stack.enter_context((self.directory / "worker.log").open("w")),
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+        self.stack.callback(kill, self.process)
+
+    def send(self, *arguments, **options):
+        return self.app.send_task("work", arguments, **options)
+
+    def read(self, name):
+        path = self.directory / name
+        return path.read_text() if path.exists() else ""
+
+    def wait_for_text(self, name, text, count=1):
+        wait_for(lambda: self.read(name).count(text) >= count, WAIT_S, f"{text!r} in {name}")
+
+    def count_jobs(self):
+        stats = self.queue.stats("celery")
+        return stats.ready + stats.reserved + stats.delayed if stats else 0
+
+    def terminate(self):
+        self.process.terminate()
+        wait_for((self.directory / "stopping").exists, WAIT_S, "the shutdown")
 
 
 def evict_values(monkeypatch):

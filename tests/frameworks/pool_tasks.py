@@ -36,6 +36,18 @@ def fail():
     raise ValueError
 
 
+@app.task(name="pay", autoretry_for=(KeyError,), max_retries=1, default_retry_delay=0)
+def pay(order, error=""):
+    time.sleep(0.05)
+    if error:
+        raise {"key": KeyError, "value": ValueError}[error](f"order {order}")
+
+
+@app.task(name="postpone", bind=True)
+def postpone(task):
+    raise task.retry(exc=TimeoutError("later"), countdown=600)
+
+
 @signals.worker_ready.connect
 def worker_started(sender, **options):
     """Create the file `stopping` as soon as the worker has stopped consuming."""

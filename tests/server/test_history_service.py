@@ -49,6 +49,7 @@ class Process(Queue):
 def test_stopped_node_continues_its_history_after_a_gap(tmp_path):
     first = Process(tmp_path, 6_000)
     first.fail_job()
+    first.history.retries[7] = 1, b"no"
     first.service.stopService()
     second = Process(tmp_path, 6_020)
     second.fail_job()
@@ -58,6 +59,7 @@ def test_stopped_node_continues_its_history_after_a_gap(tmp_path):
     assert second.history.series[0].points("failed") == expected
     assert second.history.recent("mail").failed == len(second.history.ended("mail")) == 2
     assert [kind.count for kind in second.history.errors.find("mail", 0)] == [2]
+    assert second.history.retries == {7: (1, b"no")}
     assert (tmp_path / "history").stat().st_mode & 0o077 == 0
 
 

@@ -100,10 +100,14 @@ def _read_report(
 @click.option(
     "--state",
     type=click.Choice([state for state in get_args(SearchState) if state]),
-    help="State of the jobs. `dead` includes the dead letters that came from TUBE.",
+    help="State of the jobs. `dead` includes the dead letters that came from TUBE, and `failed` "
+    "also includes buried jobs.",
 )
 @click.option("--body", default="", help="Select jobs whose body contains this text.")
 @click.option("--error", default="", help="Select jobs whose last error contains this text.")
+@click.option(
+    "--error-kind", default="", metavar="ID", help="Select jobs by a kind from `raftd errors`."
+)
 @header_option("Select jobs whose header NAME is VALUE, or has any value if VALUE is empty.")
 @click.option(
     "--origin", default="", metavar="TUBE", help="Select dead letters with this source tube."
@@ -168,7 +172,25 @@ def jobs(
         raise click.UsageError("--to requires --replay")
     if (cancel or delete) and not (state or any(conditions.values()) or select_all or dry_run):
         raise click.UsageError("specify a condition, or --all to select every job in the tube")
-    client = cluster.client
+    actions = {"replay": replay, "cancel": cancel, "delete": delete, "dry_run": dry_run}
+    process_jobs(cluster.client, tube, state, conditions, form, limit, to, **actions)
+
+
+def process_jobs(
+    client: Client,
+    tube: str,
+    state: SearchState | None,
+    conditions: dict[str, Any],
+    form: JsonFormat | None,
+    limit: int | None = None,
+    to: str | None = None,
+    *,
+    replay: bool,
+    delete: bool,
+    cancel: bool = False,
+    dry_run: bool = False,
+) -> None:
+    """Change or list the matching jobs. The arguments are the options of `raftd jobs`."""
     found = client.find(tube, state=state or ("dead" if replay else ""), **conditions)
     if replay and state is None:
         buried = client.find(tube, state="buried", **conditions)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
 import msgspec
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.job_output import format_pause, tube_fields
+from raftd.cli.support.job_output import format_duration, format_pause, tube_fields
 from raftd.cli.support.output import (
     JsonFormat,
     build_table,
@@ -21,6 +22,7 @@ from raftd.cli.support.output import (
 from raftd.cli.support.values import SECONDS, Number, version_option
 from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_GROUPS_LISTED
+from raftd.schema.figures import Figures
 from raftd.schema.policy import forms_cycle
 from raftd.wire.line import is_tube_name
 from raftd.wire.policy_document import (
@@ -412,21 +414,45 @@ def tubes(form: JsonFormat | None, cluster: ClusterClient) -> None:
 
     If a tube has groups, a further column counts the jobs that their groups block. These jobs do
     not count as ready.
+
+    The columns `failed`, `wait` and `run` cover the last five minutes: the share of failed
+    attempts, and the median and 95th percentile of the time from ready to reserved and from start
+    to end. JSON output has them in `recent`.
     """
-    if form is not None:
-        print_rows(map(tube_fields, cluster.client.tubes()), form)
-        return
+    from raftd.client import Refused
+
     found = list(cluster.client.tubes())
+    recent: dict[str, Figures] = {}
+    with suppress(Refused):  # an older node has no figures
+        recent = cluster.client.figures(*(stats.tube for stats in found))
+    if form is not None:
+        print_rows((tube_fields(row) | {"recent": recent.get(row.tube)} for row in found), form)
+        return
     blocked = ["blocked"] if any(stats.groups for stats in found) else []
     counts = ["ready", *blocked, "reserved", "delayed", "buried", "waiting"]
-    headings = ["tube", *counts, "pause left"]
-    rows = (_tube_row(stats, counts) for stats in found)
+    headings = ["tube", *counts, "failed", "wait", "run", "pause left"]
+    rows = (_tube_row(stats, counts, recent.get(stats.tube, Figures())) for stats in found)
     print_table(build_table(headings, rows, right=headings[1:], has_rule=True))
 
 
-def _tube_row(stats: Stats, counts: list[str]) -> list[str]:
+def _tube_row(stats: Stats, counts: list[str], figures: Figures) -> list[str]:
     return [
         stats.tube,
         *(f"{getattr(stats, name):,}" for name in counts),
+        "" if figures.failed_share is None else f"{figures.failed_share:.1%}",
+        _format_percentiles(figures.wait_p50_s, figures.wait_p95_s),
+        _format_percentiles(figures.run_p50_s, figures.run_p95_s),
         format_pause(stats.pause_left),
     ]
+
+
+def _format_percentiles(median_s: float | None, high_s: float | None) -> str:
+    """Return text such as "12ms/1.5s". It has no spaces, so that it is never wrapped."""
+    times_s = [seconds for seconds in (median_s, high_s) if seconds is not None]
+    return "/".join(map(_format_time, times_s))
+
+
+def _format_time(seconds: float) -> str:
+    if seconds < 1:
+        return f"{seconds * 1000:.0f}ms"
+    return f"{seconds:.1f}s" if seconds < 10 else format_duration(seconds).replace(" ", "")

@@ -54,6 +54,8 @@ class TaskAttempt:
     can_repeat: bool = True
     #: The reason why a message was not stored.
     error: BaseException | None = None
+    #: The job of the task's retry, or 0.
+    retry_id: int = 0
 
     def waits_after(self, error: RaftdError) -> bool:
         """Return whether a request is repeated after `error`."""

@@ -9,7 +9,7 @@ from datetime import datetime
 from functools import partial
 from hashlib import blake2b
 from time import time
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 import msgspec
 
@@ -375,10 +375,11 @@ def check_search(
     origin: str,
     group: str = "",
     parent: int = 0,
+    error_kind: str = "",
 ) -> Search:
     """Return the validated conditions of a search. Raises Refused."""
     if state != "":
-        arguments.check_choice("state", state, "ready", "delayed", "reserved", "buried", "dead")
+        arguments.check_choice("state", state, *filter(None, get_args(SearchState)))
     search = Search(
         text("tube", tube),
         state,
@@ -388,6 +389,7 @@ def check_search(
         text("origin", origin),
         arguments.key("group", group),
         check_id(parent) if parent != 0 else 0,
+        text("error_kind", error_kind),
     )
     if problem := find_search_problem(w.FindRequest(0, search)):
         raise Refused(problem)

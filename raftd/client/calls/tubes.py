@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
 from functools import partial
 from math import inf
 from typing import Literal
@@ -12,13 +13,15 @@ from raftd.client.calls.arguments import milliseconds, text, whole_number, whole
 from raftd.client.calls.base import Call, Page, check
 from raftd.client.core.requests import ignore
 from raftd.client.errors import NotFound, Refused, version_conflict
-from raftd.client.results import CountStep, JobInfo, Stats, Step
+from raftd.client.results import CountStep, ErrorStats, JobInfo, Stats, Step
 from raftd.client.retry import Duration
 from raftd.limits import ENDLESS_PAUSE_MS, MAX_POLICIES, MAX_REPLAY_JOBS, MIN_ENDLESS_PAUSE_MS
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.figures import Figures
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
 from raftd.wire import client as w
+from raftd.wire.checks import MAX_TUBES_PER_REQUEST
 from raftd.wire.policy_document import (
     PolicyDocument,
     TubePolicy,
@@ -78,6 +81,36 @@ def tubes(only_declared: bool, after: str) -> Call[Page[Stats, str]]:
         return found, reply.tubes[-1].name if reply.has_more else None
 
     return Call(lambda id: w.TubesRequest(id, after), w.TubesFound, convert)
+
+
+def figures(tubes: Iterable[str]) -> list[Call[dict[str, Figures]]]:
+    """Return the calls that read the recent figures of tubes."""
+    names = list(map(arguments.tube, tubes))
+    return [
+        Call(
+            partial(w.FiguresRequest, tubes=names[start : start + MAX_TUBES_PER_REQUEST]),
+            w.FiguresFound,
+            lambda reply: reply.tubes,
+        )
+        for start in range(0, len(names), MAX_TUBES_PER_REQUEST)
+    ]
+
+
+def errors(tube: str) -> Call[list[ErrorStats]]:
+    return Call(
+        partial(w.ErrorsRequest, tube=arguments.tube(tube)),
+        w.ErrorsFound,
+        lambda reply: list(map(_to_error_stats, reply.errors)),
+    )
+
+
+def _to_error_stats(kind: w.ErrorInfo) -> ErrorStats:
+    return ErrorStats(
+        *(kind.id, kind.title, kind.place, kind.count, kind.recent),
+        datetime.fromtimestamp(kind.first_ms / 1000, UTC),
+        datetime.fromtimestamp(kind.last_ms / 1000, UTC),
+        *(kind.tasks, kind.job, kind.error, kind.traceback),
+    )
 
 
 def _to_stats(tube: w.TubeInfo) -> Stats:

@@ -17,7 +17,7 @@ from functools import partial
 from math import inf
 from random import Random
 
-from raftd.client.core.deletes import DeleteBatch
+from raftd.client.core.deletes import DeleteBatch, can_batch
 from raftd.client.core.link import log
 from raftd.client.core.requests import Done, Requests, ignore
 from raftd.client.core.reservations import Reservation as Reservation
@@ -217,9 +217,9 @@ class Core(Requests):
                 self._hold_again(reservation)
             done(result)
 
-        is_plain_delete = stored == b""
-        if is_plain_delete and deadline_s == inf and not self.is_closed:
-            self._deletes.add(reservation.key, reply_received)
+        is_background = deadline_s == inf and not self.is_closed
+        if is_background and isinstance(operation, operations.Delete) and can_batch(operation):
+            self._deletes.add(operation, reply_received)
         else:
             self.submit(operation, now_s, deadline_s, reply_received)
         if is_first:  # operations are applied in order, so the credit need not wait for the reply

@@ -19,15 +19,25 @@ _SEPARATE_DELETES = MAX_CREDIT
 _MIN_IN_FLIGHT_FOR_BATCHING = 4
 
 
+def can_batch(delete: operations.Delete) -> bool:
+    """Return whether a delete has neither a result nor the report of an error."""
+    reports = delete.reports.values() if delete.reports else ()
+    return not (delete.result or (reports and any(one.error or one.traceback for one in reports)))
+
+
 class DeleteBatch:
     """Pending deletes that will be sent as one operation."""
 
     def __init__(self) -> None:
         self.callbacks: dict[operations.JobAndToken, Done] = {}
+        self._reports: dict[int, operations.AttemptReport] = {}
         self._total = 0
 
-    def add(self, key: operations.JobAndToken, done: Done) -> None:
-        self.callbacks[key] = done
+    def add(self, delete: operations.Delete, done: Done) -> None:
+        """Add the delete of one job, for which `can_batch` is true."""
+        self.callbacks[delete.jobs[0]] = done
+        if delete.reports:
+            self._reports |= delete.reports
         self._total += 1
 
     def is_due(self, in_flight: int) -> bool:
@@ -41,10 +51,11 @@ class DeleteBatch:
     def take(self) -> tuple[operations.Delete, Done]:
         """Empty the batch. Return its operation, and a callback that splits the reply by job."""
         callbacks, self.callbacks = self.callbacks, {}
+        reports, self._reports = self._reports, {}
 
         def reply_received(reply: object) -> None:
             missed = set(find_expired_reservations(callbacks, reply))
             for (id, token), done in callbacks.items():
                 done(r.UnchangedJobs([id] if (id, token) in missed else []) if missed else reply)
 
-        return operations.Delete(list(callbacks)), reply_received
+        return operations.Delete(list(callbacks), reports=reports or None), reply_received

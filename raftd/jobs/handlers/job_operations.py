@@ -27,7 +27,12 @@ _DELETED = JobEventKind.DELETED  # avoids a slow enum lookup
 
 
 def delete(
-    queue: Queue, session: AnySession, id: int, token: int = 0, result: bytes = b""
+    queue: Queue,
+    session: AnySession,
+    id: int,
+    token: int = 0,
+    result: bytes = b"",
+    reports: dict[int, o.AttemptReport] | None = None,
 ) -> r.Deleted | Refusal:
     """Delete a job. Deleting an unreserved job requires manage permission on its tube."""
     job = permissions.find_reserved_job(queue, session, id, token)
@@ -41,6 +46,8 @@ def delete(
             parent = dependencies.find_result_reader(queue, job)
             records.retain_result(queue, job, result, owner, parent)
             is_retained = is_current and result != b""
+        if reports and is_current and id in reports:
+            queue.observer.attempt_reported(job.tube.name, id, reports[id], is_delete=True)
     else:
         job = job if token else _find_queued_job(queue, session, id)
         if not isinstance(job, Job):
@@ -57,6 +64,11 @@ def delete(
     if not tube.jobs:
         queue.drop_if_unused(tube)
     return r.Deleted()
+
+
+def report_attempt(queue: Queue, session: AnySession, report: o.ReportAttempt) -> r.UnchangedJobs:
+    queue.observer.attempt_reported(report.tube, report.id, report.report, is_delete=False)
+    return r.UnchangedJobs([])
 
 
 def _find_queued_job(queue: Queue, session: AnySession, id: int) -> Job | Refusal:

@@ -132,6 +132,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.Cancel: (subscriptions.cancel, require_user),
     **{kind: (_for_each_job(change), require_user) for kind, change in jobs.JOB_HANDLERS.items()},
     o.Delete: (_delete, require_user),
+    o.ReportAttempt: (jobs.report_attempt, require(Right.WORK)),
     o.Kick: (jobs.kick, require(Right.MANAGE)),
     o.Pause: (tubes.pause, require(Right.MANAGE)),
     o.Declare: (tubes.declare, require(Right.MANAGE)),

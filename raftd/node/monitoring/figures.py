@@ -7,6 +7,8 @@ from itertools import accumulate, pairwise
 
 from msgspec import Struct
 
+from raftd.schema.figures import Figures
+
 _DECADE = (
     *(100, 112, 125, 141, 160, 180, 200, 224, 250, 280),
     *(315, 355, 400, 450, 500, 560, 630, 710, 800, 900),
@@ -19,28 +21,6 @@ _MIDDLES_S = [(low + 1 + high) / 2000 for low, high in pairwise([-1, *BOUNDS_MS,
 
 #: The number of durations in each bucket.
 Buckets = dict[int, int]
-
-
-class Figures(Struct, gc=False):
-    """The activity of a tube in a period, of which this node has observed `seconds`.
-
-    `added`, `removed`: jobs that entered and left the tube. `completed`, `failed`: attempts.
-    `died`: jobs that were declared dead or buried. `failed_share`: the fraction of attempts that
-    failed. The other fields are the median and the 95th percentile of the time from ready to
-    reserved (`wait`) and from the start of an attempt to its end (`run`), or null without data.
-    """
-
-    seconds: int = 0
-    added: int = 0
-    removed: int = 0
-    completed: int = 0
-    failed: int = 0
-    died: int = 0
-    failed_share: float | None = None
-    wait_p50_s: float | None = None
-    wait_p95_s: float | None = None
-    run_p50_s: float | None = None
-    run_p95_s: float | None = None
 
 
 class HistoryPoint(Struct, array_like=True, gc=False):

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from raftd.common.histogram import Histogram
 from raftd.jobs.machine import StateMachine
-from raftd.node.monitoring.ended_jobs import MAX_ENDED_JOBS, EndedJob
-from raftd.node.monitoring.figures import Figures, HistoryPoint, JobTally, combine, count_buckets
+from raftd.node.monitoring.ended_jobs import HEAD_BYTES, MAX_ENDED_JOBS, EndedJob
+from raftd.node.monitoring.figures import HistoryPoint, JobTally, combine, count_buckets
 from raftd.node.monitoring.job_counts import TubeChanges, sum_changes
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.node.monitoring.recent_errors import ErrorKind
@@ -37,23 +37,27 @@ from raftd.node.monitoring.tube_history import (
     COMPACT,
     FULL,
     STEPS,
+    PackedTube,
     Retention,
     TubeHistory,
     find_first_recent,
 )
+from raftd.schema.figures import Figures
 
 #: Number of samples that `points` returns (5 minutes).
 SAMPLES_PER_TUBE = 60
 #: The maximum number of tubes and their total size. The tubes with the oldest events are removed.
 MAX_SAMPLED_TUBES = 25_000
-MAX_TUBE_BYTES = 72_000_000
+MAX_TUBE_BYTES = 74_000_000
 #: While more tubes than this have recent events, their histories have a lower resolution.
 MAX_DETAILED_TUBES = 1_000
 #: The maximum number of periods in which the node was running.
 _MAX_PERIODS = 1_000
 _WEEK = SPANS[-1][0] * SPANS[-1][1] // SAMPLE_INTERVAL_S
-#: Number of tubes that are processed before yielding (about 2 ms).
-TUBES_PER_SLICE = 50
+#: Number of tubes that are processed before yielding (1 to 3 ms).
+TUBES_PER_SLICE = 25
+#: Number of tubes, or of kinds of errors, in a part of a saved history.
+_ITEMS_PER_PART = 100
 _SAMPLE_MS = SAMPLE_INTERVAL_S * 1_000
 _TUBE_RATES = ("added", "removed", "completed", "failed", "died")
 _TUBE_RATIOS = ("failed_share", "wait_p50_s", "wait_p95_s", "run_p50_s", "run_p95_s")
@@ -93,12 +97,16 @@ class SavedErrors(Struct, array_like=True, tag=2):
     kinds: list[ErrorKind]
 
 
+class SavedRetries(Struct, array_like=True, tag=4):
+    retries: dict[int, tuple[int, bytes]]
+
+
 class SavedTubes(Struct, array_like=True, tag=3):
-    tubes: list[TubeHistory]
+    tubes: list[PackedTube]
 
 
 #: The parts of a saved history. Each is useful without those that follow it.
-SavedPart = SavedNode | SavedErrors | SavedTubes
+SavedPart = SavedNode | SavedRetries | SavedErrors | SavedTubes
 
 
 class NodeHistory:
@@ -122,13 +130,14 @@ class NodeHistory:
         #: Values of the last sample by field.
         self.newest: dict[str, float] = {}
         self.errors = events.observer.errors
+        self.retries = events.observer.retries
         self._observer = events.observer
         self._machine = machine
         self._clock_ms = clock_ms
         self._commit, self._fsync = Quantiles(commit_s), Quantiles(fsync_s)
         #: The first and last sample of each period in which the node was running.
         self._periods: list[tuple[int, int]] = []
-        self._tubes: OrderedDict[str, TubeHistory] = OrderedDict()  # oldest events first
+        self._tubes: OrderedDict[str, PackedTube] = OrderedDict()  # oldest events first
         self._tube_bytes = 0
         #: The changes that the current sample has not yet added to their tubes.
         self._unsampled: dict[str, TubeChanges] = {}
@@ -150,9 +159,13 @@ class NodeHistory:
         sample = now_ms // _SAMPLE_MS
         sample = sample if sample > self.samples + 2 else self.samples + 1
         self._unsampled = self._observer.outcomes.update(self._machine().now_ms)
-        if len(self._unsampled) > TUBES_PER_SLICE:
-            yield
-        values = self._measure(list(self._unsampled.values()))
+        changes, values = list(self._unsampled.values()), []
+        for name in RATES:
+            if len(changes) > MAX_DETAILED_TUBES:
+                yield
+            values.append(sum_changes(changes, name) / SAMPLE_INTERVAL_S)
+        del changes  # so that each tube's changes are freed in its own slice
+        values += self._measure()
         yield from self._sample_tubes(sample)
         for series in self.series:
             series.skip(sample - self.samples - 1 if self._periods else 0)
@@ -165,12 +178,11 @@ class NodeHistory:
         self.samples, self.newest = sample, dict(zip(FIELDS, values, strict=True))
         self._recent_s = self._count_seconds(find_first_recent(sample), sample)
 
-    def _measure(self, changes: list[TubeChanges]) -> list[float]:
-        """Return the value of each of `FIELDS`."""
+    def _measure(self) -> list[float]:
+        """Return the values of `COUNTS` and `LATENCIES`."""
         machine = self._machine()
         counts = machine.counts
         return [
-            *(sum_changes(changes, name) / SAMPLE_INTERVAL_S for name in RATES),
             *(counts.ready, counts.blocked, counts.reserved),
             *(counts.delayed - count_stored_results(machine), counts.buried),
             *self._commit.sample(0.5, 0.99),
@@ -183,10 +195,12 @@ class NodeHistory:
         if len(names) > TUBES_PER_SLICE:
             yield
         is_large = len(names) > MAX_DETAILED_TUBES or len(self.active_tubes()) > MAX_DETAILED_TUBES
-        work = 0
+        retention, work = COMPACT if is_large else FULL, 0
+        self._observer.max_ended_jobs = retention.ended_jobs
+        self._observer.head_bytes = 0 if is_large else HEAD_BYTES
         for name in names:
             changes = self._unsampled.pop(name)
-            self._sample_tube(name, changes, sample, COMPACT if is_large else FULL)
+            self._sample_tube(name, changes, sample, retention)
             work += 1 + len(changes.done) // 16 + len(changes.waits) // 1_000
             if work >= TUBES_PER_SLICE:
                 work = 0
@@ -196,11 +210,12 @@ class NodeHistory:
                 yield
 
     def _sample_tube(self, name: str, new: TubeChanges, sample: int, retention: Retention) -> None:
-        history, tube = self._tubes.pop(name, None), self._machine().tubes.get(name)
-        if history is None:
-            history = TubeHistory(name, sample)
-        else:
-            self._tube_bytes -= history.size_bytes
+        machine, old = self._machine(), self._tubes.pop(name, None)
+        history, tube = (
+            TubeHistory(sample) if old is None else old.unpack(),
+            machine.tubes.get(name),
+        )
+        self._tube_bytes -= old.size_bytes if old is not None else 0
         tally = JobTally(
             *(sample, tube.unblocked + tube.blocked if tube is not None else 0),
             *(new.added, new.removed, new.completed, new.failed, new.died),
@@ -208,14 +223,16 @@ class NodeHistory:
         )
         history.add(tally, retention)
         history.add_jobs(new.done, new.ended, retention)
-        if new.taken:
-            history.reserved_ms = self._machine().now_ms
-        self._insert(history)
+        reserved_ms = machine.now_ms if new.taken else old.reserved_ms if old is not None else 0
+        self._insert(PackedTube(name, sample, new.added, new.removed, reserved_ms, history.pack()))
         self._recent.pop(name, None)
 
-    def _insert(self, history: TubeHistory) -> None:
-        self._tubes[history.name] = history
-        self._tube_bytes += history.size_bytes
+    def _insert(self, tube: PackedTube) -> None:
+        self._tubes[tube.name] = tube
+        self._tube_bytes += tube.size_bytes
+
+    def _unpack(self, name: str) -> TubeHistory | None:
+        return self._tubes[name].unpack() if name in self._tubes else None
 
     def _remove_oldest(self, sample: int) -> bool:
         """Remove the tube with the oldest events if it exceeds a limit. Return whether it did."""
@@ -233,15 +250,18 @@ class NodeHistory:
     @property
     def size_bytes(self) -> int:
         """An upper bound for the size of the saved history."""
-        return self._tube_bytes + 8_000 * len(self.errors.kinds) + 250_000
+        return self._tube_bytes + 8_000 * len(self.errors.kinds) + 220 * len(self.retries) + 250_000
 
     def save(self) -> Iterator[SavedPart]:
         """Yield the history in small parts. Encode each part before the next sample."""
         yield SavedNode(self.samples, self._periods, [series.save() for series in self.series])
-        yield SavedErrors(list(self.errors.kinds.values()))
+        yield SavedRetries(dict(self.retries))
+        kinds = list(self.errors.kinds.values())
+        for start in range(0, len(kinds), _ITEMS_PER_PART):
+            yield SavedErrors(kinds[start : start + _ITEMS_PER_PART])
         tubes = list(reversed(self._tubes.values()))
-        for start in range(0, len(tubes), TUBES_PER_SLICE):
-            yield SavedTubes(tubes[start : start + TUBES_PER_SLICE])
+        for start in range(0, len(tubes), _ITEMS_PER_PART):
+            yield SavedTubes(tubes[start : start + _ITEMS_PER_PART])
 
     def load(self, part: SavedPart) -> None:
         """Add a part of a saved history, before the first sample."""
@@ -252,6 +272,8 @@ class NodeHistory:
                     series.load(saved)
             case SavedErrors():
                 self.errors.load(part.kinds)
+            case SavedRetries():
+                self.retries.update(part.retries)
             case SavedTubes():
                 for history in part.tubes:
                     self._insert(history)
@@ -278,7 +300,7 @@ class NodeHistory:
 
         The oldest sample comes first.
         """
-        if (history := self._tubes.get(tube)) is None:
+        if (history := self._unpack(tube)) is None:
             return []
         counts = {point.sample: (point.added, point.removed) for point in history.read_points(0)}
         first = max(self.samples - SAMPLES_PER_TUBE + 1, min(counts))
@@ -295,7 +317,7 @@ class NodeHistory:
             history, first = self._tubes.get(tube), find_first_recent(self.samples)
             if history is None or history.sample < first:
                 return Figures(self._recent_s)
-            figures = self._recent[tube] = history.sum_recent(first).to_figures(0)
+            figures = self._recent[tube] = history.unpack().sum_recent(first).to_figures(0)
         return replace(figures, seconds=self._recent_s)
 
     def between(self, tube: str, from_s: int, to_s: int = 0) -> Figures:
@@ -307,7 +329,7 @@ class NodeHistory:
         first = self.samples - from_s // SAMPLE_INTERVAL_S + 1
         end = self.samples - to_s // SAMPLE_INTERVAL_S + 1
         points: list[HistoryPoint] = []
-        if (history := self._tubes.get(tube)) is not None:
+        if (history := self._unpack(tube)) is not None:
             level = history.find_level(first)
             first -= first % STEPS[level]
             end -= end % STEPS[level] if to_s else 0
@@ -322,7 +344,7 @@ class NodeHistory:
 
     def ended(self, tube: str) -> list[EndedJob]:
         """Return a tube's last jobs that have ended with and without success, newest first."""
-        history = self._tubes.get(tube)
+        history = self._unpack(tube)
         done, ended = history.read_jobs() if history is not None else ([], [])
         for unsampled in (self._unsampled, self._observer.outcomes.pending):
             if (changes := unsampled.get(tube)) is not None:
@@ -333,7 +355,7 @@ class NodeHistory:
     def tube_series(self, tube: str, span: Span) -> TubeSeries:
         """Return the series of a tube."""
         level, first = self._find_start(span)
-        if (history := self._tubes.get(tube)) is not None:
+        if (history := self._unpack(tube)) is not None:
             level = history.find_level(first, level)
         return self._to_series(self._read_steps(tube, level, first), level, first)
 
@@ -344,7 +366,7 @@ class NodeHistory:
         level, first = self._find_start(span)
         names, samples = [], self.samples
         for index, name in enumerate(list(self._tubes)):
-            if is_selected(name) and (history := self._tubes.get(name)) is not None:
+            if is_selected(name) and (history := self._unpack(name)) is not None:
                 names.append(name)
                 level = history.find_level(first, level)
             if index % (4 * TUBES_PER_SLICE) == 0:
@@ -370,7 +392,7 @@ class NodeHistory:
 
     def _read_steps(self, name: str, level: int, first: int) -> list[HistoryPoint]:
         """Return a point of a tube for each step from the one that contains sample `first`."""
-        history, tube, step = self._tubes.get(name), self._machine().tubes.get(name), STEPS[level]
+        history, tube, step = self._unpack(name), self._machine().tubes.get(name), STEPS[level]
         stored = history.read_points(level) if history is not None else []
         by_step = {point.sample // step: point for point in stored}
         earlier = [point for point in stored if point.sample // step < first // step]

@@ -25,12 +25,15 @@ from raftd.node.monitoring.ended_jobs import (
 from raftd.node.monitoring.figures import BOUNDS_MS
 from raftd.node.monitoring.job_counts import Outcomes, TubeChanges
 from raftd.node.monitoring.recent_errors import RecentErrors
+from raftd.schema.operations import AttemptReport
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 
 #: The maximum number of reservations, and of jobs that have become ready again, whose times are
 #: remembered (4 MB each). The durations of further jobs are not measured.
 _MAX_STARTS = 50_000
 _MAX_READY_TIMES = 25_000
+#: The maximum number of jobs that are known to be the retries of frameworks (up to 5 MB).
+MAX_RETRIES = 10_000
 
 _FAILURES = frozenset(
     {JobEventKind.FAILED, JobEventKind.BURIED, JobEventKind.TIMED_OUT, JobEventKind.REQUEUED}
@@ -50,6 +53,12 @@ class JobObserver(MeasurementListener):
     def __init__(self, machine: StateMachine) -> None:
         self.outcomes = Outcomes()
         self.errors = RecentErrors()
+        #: For the job of a framework's retry: the number of earlier attempts, and the last error
+        #: in UTF-8.
+        self.retries: OrderedDict[int, tuple[int, bytes]] = OrderedDict()
+        #: Limits for the pending records of ended jobs. They are lower if there are many tubes.
+        self.max_ended_jobs, self.head_bytes = MAX_ENDED_JOBS, HEAD_BYTES
+        self._is_reported = False  # whether the job that is being deleted has a report
         self.follow(machine)
 
     def follow(self, machine: StateMachine) -> None:
@@ -79,15 +88,18 @@ class JobObserver(MeasurementListener):
     def job_done(self, job: Job) -> None:
         changes, activity, body = self.outcomes.pending[job.tube.name], job.activity, job.body
         changes.gone += 1
-        changes.completed += 1
         run_ms = self._end_attempt(job)
+        if self._is_reported:
+            self._is_reported = False
+            return
+        changes.completed += 1
         if run_ms is not None:
             changes.runs.append(bisect_left(BOUNDS_MS, run_ms))
-        head = body[:HEAD_BYTES] if type(body) is bytes else b""
+        head = body[: self.head_bytes] if type(body) is bytes else b""
         attempts, done = activity.reserves - activity.releases, changes.done
         done.append(EndedJob(job.id, "done", self._machine.now_ms, run_ms, attempts, head))
-        if len(done) > 2 * MAX_ENDED_JOBS:
-            del done[:-MAX_ENDED_JOBS]
+        if len(done) > self.max_ended_jobs:
+            del done[0]
 
     def job_changed(self, kind: JobEventKind, job: Job) -> None:
         """Record an event other than a put, a reservation or the deletion of a reserved job."""
@@ -121,6 +133,33 @@ class JobObserver(MeasurementListener):
         self.outcomes.pending[source.name].moved_out += 1
         self.outcomes.pending[target.name].moved_in += 1
 
+    def attempt_reported(self, tube: str, id: int, report: AttemptReport, is_delete: bool) -> None:
+        machine, changes, outcome = self._machine, self.outcomes.pending[tube], report.outcome
+        if is_delete:
+            self._is_reported = True
+            self.retries.pop(id, None)
+        if outcome == "started":
+            return
+        error = report.error[:MAX_FAILED_ATTEMPT_LENGTH]
+        ended = EndedJob(
+            id, outcome, machine.now_ms, report.run_ms, report.attempts, b"", report.task, error
+        )
+        self._append(changes.done if outcome == "done" else changes.ended, ended)
+        if outcome == "cancelled":
+            return
+        if report.run_ms is not None:
+            changes.runs.append(bisect_left(BOUNDS_MS, report.run_ms))
+        if outcome == "done":
+            changes.completed += 1
+            return
+        changes.failed += 1
+        self.errors.add(tube, id, report.task, report.error, report.traceback, machine.now_ms)
+        retry = machine.jobs.get(report.retry)
+        if retry is not None and retry.tube.name == tube:
+            self.retries[retry.id] = report.attempts, error.encode()[:MAX_FAILED_ATTEMPT_LENGTH]
+            if len(self.retries) > MAX_RETRIES:
+                self.retries.popitem(last=False)
+
     def _attempt_failed(self, kind: JobEventKind, job: Job, changes: TubeChanges) -> None:
         machine, was_prefetched = self._machine, self._starts.get(job.token, 0) < 0
         error, traceback = find_last_error(machine, job, machine.now_ms)
@@ -138,12 +177,17 @@ class JobObserver(MeasurementListener):
 
     def _job_ended(self, job: Job, outcome: Outcome, changes: TubeChanges) -> None:
         token, run_ms = self._last_run
+        earlier, _ = self.retries.pop(job.id, (0, b""))
         ended = EndedJob(
             *(job.id, outcome, self._machine.now_ms, run_ms if token == job.token else None),
-            *(job.activity.reserves - job.activity.releases, _read_head(job)),
+            *(earlier + job.activity.reserves - job.activity.releases, _read_head(job)),
             error=find_last_error(self._machine, job)[0][:MAX_FAILED_ATTEMPT_LENGTH],
         )
-        _append(changes.ended, ended)
+        self._append(changes.ended, ended.find_task())
+
+    def _append(self, jobs: list[EndedJob], job: EndedJob) -> None:
+        jobs.append(job)
+        del jobs[: -self.max_ended_jobs]
 
     def _end_attempt(self, job: Job, starts_next: bool = True) -> int | None:
         """Return the duration of the attempt that has ended, or None if its start is unknown.
@@ -175,9 +219,3 @@ def _is_first_delay(kind: JobEventKind, job: Job) -> bool:
     """Return whether the delay with which the job was put has expired."""
     due_ms = job.created_ms + job.activity.delay_ms
     return kind is JobEventKind.DELAY_EXPIRED and not job.token and job.deadline_ms == due_ms
-
-
-def _append(jobs: list[EndedJob], job: EndedJob) -> None:
-    jobs.append(job)
-    if len(jobs) > 2 * MAX_ENDED_JOBS:
-        del jobs[:-MAX_ENDED_JOBS]

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from msgspec import Raw, Struct, msgpack
+from msgspec import Raw, Struct, field, msgpack
 
 from raftd.node.monitoring.ended_jobs import MAX_ENDED_JOBS, EndedJob
 from raftd.node.monitoring.figures import HistoryPoint, JobTally
@@ -19,8 +19,8 @@ from raftd.node.monitoring.recent_errors import RECENT_MINUTES
 
 #: The samples per step of each resolution: 5 seconds, 1 and 10 minutes, 1 and 12 hours.
 STEPS = (1, 12, 120, 720, 8_640)
-#: The memory for a tube's objects, name, dictionary entry and cached figures, in bytes.
-_OVERHEAD_BYTES = 1_250
+#: The memory for a `PackedTube`, its name, its dictionary entry and its cached figures, in bytes.
+_OVERHEAD_BYTES = 550
 
 _encode = msgpack.Encoder().encode
 _decode_items = msgpack.Decoder(list[Raw]).decode
@@ -49,38 +49,31 @@ def find_first_recent(sample: int) -> int:
 
 
 def _append(encoded: bytes, items: Sequence[object], max_items: int) -> bytes:
-    # Copying frees the spare capacity of the encoder's result.
-    return bytes(memoryview(_encode([*_decode_items(encoded), *items][-max_items:])))
+    return _encode([*_decode_items(encoded), *items][-max_items:])
 
 
 class TubeHistory(Struct, array_like=True, gc=False):
     """The history of a tube from sample number `first_sample` to its last events in `sample`.
 
-    `added` and `removed` are the counts of that sample, and `reserved_ms` is about the log time of
-    the last reservation. `tallies` has the incomplete step of each resolution but the first, or
-    b"". `minutes` has the tallies of the recent complete minutes.
+    `tallies` has the incomplete step of each resolution but the first, or b"". `minutes` has the
+    tallies of the recent complete minutes.
     """
 
-    name: str
     first_sample: int
     sample: int = 0
-    reserved_ms: int = 0
-    added: int = 0
-    removed: int = 0
-    points: tuple[bytes, ...] = (_EMPTY,) * len(STEPS)
-    tallies: tuple[bytes, ...] = (b"",) * len(STEPS)
+    points: list[bytes] = field(default_factory=lambda: [_EMPTY] * len(STEPS))
+    tallies: list[bytes] = field(default_factory=lambda: [b""] * len(STEPS))
     minutes: bytes = _EMPTY
     done: bytes = _EMPTY
     ended: bytes = _EMPTY
 
-    @property
-    def size_bytes(self) -> int:
-        parts = (*self.points, *self.tallies, self.minutes, self.done, self.ended)
-        return _OVERHEAD_BYTES + sum(map(len, parts))
+    def pack(self) -> bytes:
+        # Copying frees the spare capacity of the encoder's result.
+        return bytes(memoryview(_encode(self)))
 
     def add(self, new: JobTally, retention: Retention) -> None:
         """Add a sample, which must be later than all others."""
-        points, tallies = list(self.points), list(self.tallies)
+        points, tallies = self.points, self.tallies
         points[0] = _append(points[0], [new.to_point()], retention.points[0])
         for level in range(1, len(STEPS)):
             if not tallies[level] or self.sample // STEPS[level] == new.sample // STEPS[level]:
@@ -92,8 +85,7 @@ class TubeHistory(Struct, array_like=True, gc=False):
             if level + 1 < len(STEPS):
                 tallies[level + 1] = _add_to(tallies[level + 1], tally)
         tallies[1] = _add_to(tallies[1], new)
-        self.points, self.tallies = tuple(points), tuple(tallies)
-        self.sample, self.added, self.removed = new.sample, new.added, new.removed
+        self.sample = new.sample
 
     def add_jobs(self, done: list[EndedJob], ended: list[EndedJob], retention: Retention) -> None:
         """Add jobs that have ended with and without success."""
@@ -135,7 +127,32 @@ class TubeHistory(Struct, array_like=True, gc=False):
         return total.to_point()
 
 
+_decode_history = msgpack.Decoder(TubeHistory).decode
+
+
+class PackedTube(Struct, array_like=True, gc=False):
+    """An encoded `TubeHistory`, and the values that are read for many tubes at a time.
+
+    `added` and `removed` are the counts of sample number `sample`, the last with events.
+    `reserved_ms` is about the log time of the last reservation, or 0.
+    """
+
+    name: str
+    sample: int
+    added: int
+    removed: int
+    reserved_ms: int
+    data: bytes
+
+    @property
+    def size_bytes(self) -> int:
+        return _OVERHEAD_BYTES + len(self.data)
+
+    def unpack(self) -> TubeHistory:
+        return _decode_history(self.data)
+
+
 def _add_to(encoded: bytes, later: JobTally) -> bytes:
     total = _decode_tally(encoded) if encoded else JobTally()
     total.add(later)
-    return bytes(memoryview(_encode(total)))
+    return _encode(total)

@@ -263,7 +263,7 @@ class ClientProtocol(HelloProtocol):
 
     def _handle_read(self, request: w.Read) -> None:
         answered = self._start_read(request, self.node.expected_job_size)
-        query = make_query(request, self.node.job_events, self.permissions)
+        query = make_query(request, self.node, self.permissions)
         is_one_policy = isinstance(request, w.PoliciesRequest) and request.tube
         count_scanned = scan_nothing if is_one_policy else READS[type(request)].count_scanned
         self.session.read(query, answered, count_scanned)
@@ -547,6 +547,8 @@ REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
             w.JobRequest,
             w.UniqueRequest,
             w.GroupsRequest,
+            w.FiguresRequest,
+            w.ErrorsRequest,
             w.ChildResultsRequest,
             w.NextRequest,
             w.TubesRequest,

@@ -25,7 +25,7 @@ from raftd.jobs.workflows import dependencies
 from raftd.jobs.workflows.tables import MAX_COMPARED_GROUPS
 from raftd.limits import MAX_CHILDREN_SCANNED, MAX_COUNTED_JOBS
 from raftd.node.gateway.ordered_channel import scan_nothing
-from raftd.node.monitoring.job_events import JobEventBuffer
+from raftd.node.state import NodeState
 from raftd.schema.operations import Selection
 from raftd.schema.replies import NotAuthorized
 from raftd.schema.users import ALL_TUBES, Grant, Quota, Right
@@ -38,7 +38,7 @@ from raftd.server.auth.permissions import (
 from raftd.server.auth.refusals import OPERATE
 from raftd.server.native.workflows import find_child_results, find_groups, find_wait_reason
 from raftd.wire import client as w
-from raftd.wire.checks import find_problem
+from raftd.wire.checks import MAX_TUBES_PER_REQUEST, find_problem
 
 #: The maximum number of tubes, schedules or events in a reply.
 MAX_TUBES_LISTED = 1_000
@@ -50,12 +50,12 @@ MAX_RECORDS_LISTED = 1_000
 
 
 class _View(NamedTuple):
-    """The context of a read: the state, the log time, the client's permissions, and events."""
+    """The context of a read: the state, the log time, the client's permissions, and the node."""
 
     machine: StateMachine
     now_ms: int
     permissions: Permissions
-    events: JobEventBuffer
+    node: NodeState
 
 
 class _Read(NamedTuple):
@@ -65,7 +65,7 @@ class _Read(NamedTuple):
     count_scanned: Callable[[StateMachine], int] = scan_nothing
 
 
-def make_query(read: w.Read, events: JobEventBuffer, get_permissions: PermissionsGetter) -> Query:
+def make_query(read: w.Read, node: NodeState, get_permissions: PermissionsGetter) -> Query:
     """Return the query for a read request, restricted by the client's permissions."""
     find, tube = READS[type(read)].find, _find_required_tube(read)
 
@@ -73,7 +73,7 @@ def make_query(read: w.Read, events: JobEventBuffer, get_permissions: Permission
         permissions = get_permissions()
         if tube and not permissions.can_read(tube):
             return NotAuthorized()
-        return find(_View(machine, now_ms, permissions, events), read)
+        return find(_View(machine, now_ms, permissions, node), read)
 
     return query
 
@@ -234,6 +234,30 @@ def _describe_tube(tube: Tube, now_ms: int) -> w.TubeInfo:
     )
 
 
+def _find_figures(view: _View, read: w.FiguresRequest) -> w.FiguresFound:
+    names = filter(view.permissions.readable.__contains__, read.tubes[:MAX_TUBES_PER_REQUEST])
+    return w.FiguresFound({name: view.node.history.recent(name) for name in names})
+
+
+def describe_errors(node: NodeState, tube: str, now_ms: int) -> list[w.ErrorInfo]:
+    """Return the kinds of errors that the node has seen in a tube."""
+    return [
+        w.ErrorInfo(
+            kind.id,
+            kind.title,
+            kind.place,
+            kind.count,
+            kind.count_recent(now_ms),
+            kind.first_ms,
+            kind.last_ms,
+            dict(kind.tasks),
+            kind.job,
+            *kind.read_texts(),
+        )
+        for kind in node.history.errors.find(tube, now_ms)
+    ]
+
+
 def _count(view: _View, read: w.CountRequest) -> w.Counted:
     selection = read.which
     is_hidden = selection.origin != "" and not view.permissions.can_read(selection.origin)
@@ -369,14 +393,14 @@ def _find_history(view: _View, read: w.HistoryRequest) -> w.History:
     readable = view.permissions.readable
     newest = [
         event
-        for event in islice(view.events.find_job_events(read.job), MAX_EVENTS_LISTED)
+        for event in islice(view.node.job_events.find_job_events(read.job), MAX_EVENTS_LISTED)
         if event.tube in readable
     ]
     entries = [
         w.JobEvent(event.entry, event.time_ms, event.kind.value, event.tube, event.token)
         for event in reversed(newest)
     ]
-    return w.History(view.events.first_complete_entry, entries)
+    return w.History(view.node.job_events.first_complete_entry, entries)
 
 
 #: The handlers by read request type.
@@ -390,6 +414,11 @@ READS: dict[type, _Read] = {
         lambda machine: min(machine.workflows.group_count, MAX_COMPARED_GROUPS),
     ),
     w.ChildResultsRequest: _Read(_find_child_results, lambda machine: 10 * MAX_CHILDREN_SCANNED),
+    w.FiguresRequest: _Read(_find_figures, lambda machine: MAX_COUNTED_JOBS),
+    w.ErrorsRequest: _Read(
+        lambda view, read: w.ErrorsFound(describe_errors(view.node, read.tube, view.now_ms)),
+        lambda machine: MAX_EVENTS_LISTED,
+    ),
     w.TubeRequest: _Read(_find_tube),
     w.TubesRequest: _Read(
         _find_tubes, lambda machine: estimate_scan_steps(machine, len(machine.tubes))

@@ -591,6 +591,7 @@ def _for_each_job(tag: int, change: Any) -> Any:
 
     def apply(model: Model, session: Session, id: int, jobs: list[Any], *args: Any) -> list[Any]:
         key, jobs = session["key"], [[job] if isinstance(job, int) else job for job in jobs]
+        args = args[:1] if tag == DELETE else args  # reports do not affect the state
         if tag == DELETE and (refusal := puts.admit_results(model, key, jobs, *args)):
             return refusal
         replies = [

@@ -10,6 +10,7 @@ from raftd.node.monitoring.ended_jobs import Outcome
 from raftd.node.monitoring.history import TubeSeries
 from raftd.node.monitoring.series import FIELDS, Span
 from raftd.schema.users import Right
+from raftd.server.native.reads import describe_errors
 from raftd.server.runtime.slices import run_in_slices
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse, route
@@ -130,15 +131,15 @@ class HistoryApi(QueueApi):
     @route("GET", "/v1/tubes/{tube}/errors", RequiredPermission.READ)
     async def _list_errors(self, request: RoutedRequest) -> ErrorList:
         """List the kinds of errors with which a tube's jobs have failed in the last week."""
-        now_ms = request.permissions.now_ms
+        kinds = describe_errors(self._node, self._check_tube(request), request.permissions.now_ms)
         return ErrorList(
             [
                 ErrorKindView(
-                    *(kind.id, kind.title, kind.place, kind.count, kind.count_recent(now_ms)),
+                    *(kind.id, kind.title, kind.place, kind.count, kind.recent),
                     *(s.format_time(kind.first_ms), s.format_time(kind.last_ms), kind.tasks),
-                    *(kind.job, *kind.read_texts()),
+                    *(kind.job, kind.error, kind.traceback),
                 )
-                for kind in self._node.history.errors.find(self._check_tube(request), now_ms)
+                for kind in kinds
             ]
         )
 

@@ -114,14 +114,14 @@ class Matches(Struct):
 
 
 def _select_jobs(
-    machine: StateMachine, tube: Tube, page: _JobPage
+    machine: StateMachine, tube: Tube, page: _JobPage, retries: Container[int]
 ) -> tuple[list[_Position], _Position | None]:
     """Return the jobs on the page, and the position after which the next page starts, if any.
 
     Jobs are in the order in which they will leave their state, except that groups take turns and
     can be blocked. Reserved jobs are sorted by id. They are not in a queue, so each call scans part
     of the job table, and a page can be empty even if more pages follow. The same applies to the
-    jobs that wait for a retry.
+    jobs that wait for a retry, which include the `retries` of frameworks.
     """
     first, id = page.position
     end = None
@@ -134,7 +134,11 @@ def _select_jobs(
             end = 0, ids[-1]
     elif page.state == "retrying":
         delayed = list(islice(tube.delayed.from_item((first, id + 1)), MAX_SEARCHED_JOBS))
-        found = [(due_ms, id) for due_ms, id in delayed if machine.attempts(machine.jobs[id])]
+        found = [
+            (due_ms, id)
+            for due_ms, id in delayed
+            if id in retries or machine.attempts(machine.jobs[id])
+        ]
         end = delayed[-1] if len(delayed) == MAX_SEARCHED_JOBS else None
     else:
         found = list(islice(get_queue(tube, page.state).from_item((first, id + 1)), page.limit + 1))
@@ -177,9 +181,14 @@ class SearchApi(QueueApi):
 
         def query(machine: StateMachine, now_ms: int) -> JobsFound:
             """Fill in `listed`, and return the jobs whose bodies the node must load."""
-            positions, end = _select_jobs(machine, find_tube(machine, request.parts["tube"]), page)
+            tube, retries = find_tube(machine, request.parts["tube"]), self._node.history.retries
+            positions, end = _select_jobs(machine, tube, page, retries)
             jobs, readable = [machine.jobs[id] for _, id in positions], request.permissions.readable
             listed.jobs = [s.job_view(machine, job, now_ms, readable) for job in jobs]
+            for view in listed.jobs if page.state == "retrying" else ():
+                attempts, error = retries.get(view.id, (0, b""))
+                view.attempts += attempts
+                view.error = view.error or error.decode(errors="ignore") or None
             if end is not None:
                 listed.after, listed.more = "{}.{}".format(*end), True
             wanted = jobs if page.body_bytes else []

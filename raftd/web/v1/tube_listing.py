@@ -23,8 +23,8 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import PRI_AND_ID, Job, Tube
 from raftd.jobs.workflows.groups import is_blocked
 from raftd.limits import MIN_ENDLESS_PAUSE_MS
-from raftd.node.monitoring.figures import Figures
 from raftd.node.monitoring.history import NodeHistory
+from raftd.schema.figures import Figures
 from raftd.schema.tube_purposes import Purpose, find_purpose
 from raftd.server.runtime.slices import run_at_once
 from raftd.web.http.routing import BadRequest

@@ -18,7 +18,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, JobState
 from raftd.limits import ERROR_KIND_LENGTH, MAX_GROUP_LENGTH, MAX_UNIQUE_KEY_LENGTH
 from raftd.node.monitoring import job_events
-from raftd.node.monitoring.figures import Figures
+from raftd.schema.figures import Figures
 from raftd.schema.policy import DeadReason
 from raftd.server.native.reads import describe_job
 from raftd.wire.client import JobInfo, WaitReason

@@ -313,6 +313,18 @@ def test_batched_deletes_have_separate_results(batching):
     ]
 
 
+def test_reports_are_batched_unless_they_have_an_error(batching):
+    delete_without_waiting(batching, 4)
+    batching.sent()
+    done, failed = operations.AttemptReport("done"), operations.AttemptReport("failed", error="no")
+    for id, report in enumerate([done, done, failed], 10):
+        reservation = batching.core._add_reservation(job(id), 0)
+        delete = operations.Delete([reservation.key], reports={id: report})
+        batching.core.finish(reservation, delete, 0, inf, batching.results.append)
+    sent = [request.what.reports for request in batching.sent()]
+    assert sent == [{10: done, 11: done}, {12: failed}]
+
+
 def test_batched_deletes_precede_the_end_of_the_session(batching):
     delete_without_waiting(batching, 500)
     batching.core.close(0, batching.results.append)

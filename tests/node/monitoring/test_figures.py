@@ -8,9 +8,10 @@ from random import Random
 
 import pytest
 
-from raftd.node.monitoring.figures import BOUNDS_MS, Figures, JobTally
+from raftd.node.monitoring.figures import BOUNDS_MS, JobTally
 from raftd.schema import commands as c
 from raftd.schema import operations as o
+from raftd.schema.figures import Figures
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.tube_purposes import VALUE_DELAY_S
 from tests.node.monitoring.harness import Queue
@@ -193,3 +194,17 @@ def test_ended_jobs_keep_failures_among_many_done_jobs():
         "shop:charge",
         30,
     )
+
+
+@pytest.mark.parametrize(("level", "counts"), [(8, (2, 0)), (9, (0, 1))])
+def test_reports_replace_the_success_of_a_delete_once_all_nodes_support_them(level, counts):
+    queue = Queue()
+    queue.entry(c.Features(level))
+    queue.put("mail", 2)
+    for report in (o.AttemptReport("started"), o.AttemptReport("failed", run_ms=1 << 41)):
+        id = queue.reserve("mail")
+        for _ in range(2):  # the second delete finds no job
+            queue.perform(o.Delete([(id, 0)], reports={id: report}))
+    queue.sample()
+    figures = queue.history.recent("mail")
+    assert (figures.removed, (figures.completed, figures.failed)) == (2, counts)

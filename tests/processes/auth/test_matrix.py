@@ -441,6 +441,10 @@ OPERATIONS: dict[type, tuple[Need, Callable[[NodeWithUsers], operations.Operatio
         lambda node: operations.Replay(operations.Selection(TUBE, error="no such error"), "delete"),
     ),
     operations.Clear: (MANAGE, lambda node: operations.Clear(TUBE, "buried")),
+    operations.ReportAttempt: (
+        WORK,
+        lambda node: operations.ReportAttempt(TUBE, 1, operations.AttemptReport("done")),
+    ),
     operations.End: (USER, lambda node: operations.End()),
     operations.SetSchedule: (BOTH, lambda node: operations.SetSchedule("beat", _make_plan())),
     operations.PauseSchedule: (MANAGE, _with_schedule(operations.PauseSchedule("beat", True))),
@@ -496,6 +500,8 @@ REQUESTS: dict[type, tuple[Need, Callable[[NodeWithUsers], w.Request]]] = {
     w.FindRequest: (READ, lambda node: w.FindRequest(1, Search(TUBE), limit=1)),
     w.UniqueRequest: (READ, lambda node: _request_unique_job(node)),
     w.GroupsRequest: (READ, lambda node: w.GroupsRequest(1, TUBE)),
+    w.FiguresRequest: (READ, lambda node: w.FiguresRequest(1, [TUBE])),
+    w.ErrorsRequest: (READ, lambda node: w.ErrorsRequest(1, TUBE)),
     w.ChildResultsRequest: (READ, lambda node: w.ChildResultsRequest(1, _open_parent(node))),
     w.WhoAmIRequest: (USER, lambda node: w.WhoAmIRequest(1)),
     w.MembersRequest: (USER, lambda node: w.MembersRequest(1)),
@@ -542,6 +548,7 @@ def _finish_job(node: NodeWithUsers) -> int:
 EMPTY = {
     w.JobFound: lambda reply: reply.job is None,
     w.TubesFound: lambda reply: not any(tube.name == TUBE for tube in reply.tubes),
+    w.FiguresFound: lambda reply: not reply.tubes,
     w.History: lambda reply: not reply.events,
     w.SchedulesFound: lambda reply: not reply.schedules,
     w.ResultFound: lambda reply: reply.job is None,

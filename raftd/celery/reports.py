@@ -1,0 +1,115 @@
+"""The outcomes of tasks, which the main process of a worker reports to the cluster.
+
+Celery acknowledges a message without a reason, and its signals for outcomes are sent in the pool.
+The callbacks of the task's request therefore prepare the report that the acknowledgement sends.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from time import monotonic
+from typing import Any
+
+from billiard.einfo import ExceptionWithTraceback
+from celery.exceptions import Ignore, Retry, Terminated, TimeLimitExceeded
+from celery.utils.serialization import get_pickled_exception
+
+from raftd.client import Job
+from raftd.client.brokers.attempts import current_attempt
+from raftd.client.brokers.reports import STARTED, describe_attempt, send_report
+
+_CHAINED = "\nDuring handling of the above exception, another exception occurred:"
+
+
+def report_outcome(request: Any, job: Job) -> None:
+    """Arrange for the outcome of a request that the worker has just received to be reported."""
+    request.raftd_reporter = _Reporter(request, job)
+    # Unlike callbacks in the instance, a subclass creates no reference cycle.
+    base: Any = type(request)
+    request.__class__ = _add_reports(base)
+
+
+def task_retried(einfo: Any, **options: Any) -> None:
+    """Pass the job of a retry from the pool to the main process. This is a signal handler."""
+    if (attempt := current_attempt.get()) is not None:
+        einfo.raftd_retry_id = attempt.retry_id
+
+
+def task_revoked(channel: Any, request: Any) -> None:
+    """Report a task as cancelled. Celery has scheduled its acknowledgement, but not sent it."""
+    report = describe_attempt("cancelled", request.get("task"), request.get("retries"))
+    channel.set_report((request.get("properties") or {}).get("delivery_tag"), report)
+
+
+class _Reporter:
+    """The reports for one request."""
+
+    def __init__(self, request: Any, job: Job) -> None:
+        self._job = job
+        self._channel, self._tag = request.message.channel, request.message.delivery_tag
+        self._task, self._retries = request.type, request.request_dict.get("retries")
+        self._acks_late = request.task.acks_late
+        self._started_s: float | None = None
+        self._has_ended = False
+
+    def task_started(self, started_s: float) -> None:
+        self._started_s = started_s
+        if not self._acks_late:
+            self._channel.set_report(self._tag, STARTED)
+
+    def task_ended(self, outcome: Any, run_s: float | None = None, **failure: Any) -> None:
+        if self._has_ended:  # a time limit causes two callbacks
+            return
+        self._has_ended = True
+        if not run_s and self._started_s is not None:
+            run_s = monotonic() - self._started_s
+        report = describe_attempt(outcome, self._task, self._retries, run_s, **failure)
+        if self._acks_late or self._started_s is None:
+            self._channel.set_report(self._tag, report)
+        else:
+            send_report(self._job, report)
+
+    def task_failed(self, info: Any) -> None:
+        error = info.exception
+        error = error.exc if isinstance(error, ExceptionWithTraceback) else error
+        outcome, traceback = "failed", str(info.traceback)
+        if isinstance(error, Ignore | Terminated):
+            self.task_ended("done" if isinstance(error, Ignore) else "cancelled")
+            return
+        if isinstance(error, Retry):
+            outcome = "retried"
+            if error.exc is not None:  # report the cause, as for the last attempt
+                error, traceback = error.exc, traceback.rpartition(_CHAINED)[0] or traceback
+        retry_id = getattr(info, "raftd_retry_id", 0)
+        self.task_ended(
+            outcome, error=get_pickled_exception(error), traceback=traceback, retry_id=retry_id
+        )
+
+
+@lru_cache(4_096)
+def _add_reports(base: Any) -> type:
+    """Return a subclass of a task's request class whose callbacks inform a `_Reporter`."""
+
+    class Request(base):
+        __slots__ = ()
+
+        def on_accepted(self, pid: int, time_accepted: float) -> Any:
+            self.raftd_reporter.task_started(time_accepted)
+            return super().on_accepted(pid, time_accepted)
+
+        def on_success(self, result: tuple[int, Any, float | None], **options: Any) -> Any:
+            has_failed, _, run_s = result
+            if not has_failed:  # otherwise Celery calls `on_failure`
+                self.raftd_reporter.task_ended("done", run_s)
+            return super().on_success(result, **options)
+
+        def on_failure(self, exc_info: Any, *arguments: Any, **options: Any) -> Any:
+            self.raftd_reporter.task_failed(exc_info)
+            return super().on_failure(exc_info, *arguments, **options)
+
+        def on_timeout(self, soft: bool, timeout: float) -> Any:
+            if not soft:
+                self.raftd_reporter.task_ended("failed", error=TimeLimitExceeded(timeout))
+            return super().on_timeout(soft, timeout)
+
+    return Request

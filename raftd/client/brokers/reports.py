@@ -1,0 +1,64 @@
+"""Reports of how tasks have ended, for the figures of their tubes (docs/monitoring.md).
+
+The frameworks acknowledge a task that has failed, and send a retry as a new message, so the cluster
+sees only deleted jobs. A report is therefore part of the delete. If a task is acknowledged before
+it ends, the delete announces a separate report. No worker waits for a reply to a report, and a
+cluster below feature level 9 counts each delete as a success.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.client.asynchronous import AsyncJob
+from raftd.client.blocking import Job
+from raftd.client.calls import arguments
+from raftd.client.calls import jobs as job_calls
+from raftd.client.calls.base import Call
+from raftd.client.core.requests import ignore
+from raftd.limits import MAX_TASK_NAME_LENGTH
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.operations import AttemptReport as AttemptReport
+from raftd.schema.operations import ReportedOutcome as ReportedOutcome
+
+#: The report for a task that is acknowledged before it has ended.
+STARTED = AttemptReport("started")
+_MAX_RETRIES = 1 << 30
+
+
+def describe_attempt(
+    outcome: ReportedOutcome,
+    task: object,
+    retries: object,
+    run_s: float | None = None,
+    error: BaseException | str = "",
+    traceback: str | None = None,
+    retry_id: int = 0,
+) -> AttemptReport:
+    """Return a valid report, even if `task` and `retries` come from an invalid message.
+
+    The default `traceback` is that of `error`. `retry_id` is the job of the task's retry.
+    """
+    return AttemptReport(
+        outcome,
+        arguments.error(str(task))[:MAX_TASK_NAME_LENGTH],
+        1 + (retries if isinstance(retries, int) and 0 < retries < _MAX_RETRIES else 0),
+        None if run_s is None else max(0, round(run_s * 1_000)),
+        arguments.error(error),
+        arguments.traceback(error, traceback),
+        retry_id,
+    )
+
+
+def delete_reported(job: Job | AsyncJob, report: AttemptReport, wait: bool = False) -> Any:
+    """Delete a job with a report. For an AsyncJob, return an awaitable."""
+    operation = operations.Delete([job.key], reports={job.id: report})
+    return job._call(job_calls.change_reserved(job._reservation, operation, wait))
+
+
+def send_report(job: Job | AsyncJob, report: AttemptReport) -> None:
+    """Send the report for a job that is deleted with `STARTED`. Errors are ignored."""
+    if not job._client.core.is_closed:
+        operation = operations.ReportAttempt(job.tube, job.id, report)
+        job._client._submit(Call(operation, r.UnchangedJobs, ignore), ignore)
