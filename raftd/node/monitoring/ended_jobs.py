@@ -17,26 +17,30 @@ _TASK = re.compile(rb'"(?:task|actor_name|task_name|task_path)": ?"([^"\\]+)"')
 Outcome = Literal["done", "failed", "retried", "dead", "buried", "cancelled", "expired", "removed"]
 
 
-class EndedJob(Struct, array_like=True, gc=False):
-    """A job that ended at log time `at_ms`. `run_ms` is the duration of its last attempt, if known.
+#: The id, log time, duration and attempts of a done job, and its task's name or the start of its
+#: body. It is cheaper to create than an `EndedJob`, and most are discarded before they are read.
+DoneJob = tuple[int, int, int | None, int, str | bytes]
 
-    `head` is the start of the body. It is kept until `find_task` is called, because most records
-    are discarded before that.
-    """
+
+class EndedJob(Struct, array_like=True, gc=False):
+    """A job that ended at log time `at_ms`. `run_ms` is the duration of its last attempt."""
 
     id: int
     outcome: Outcome
     at_ms: int
     run_ms: int | None
     attempts: int
-    head: bytes = b""
     task: str = ""
     error: str = ""
 
-    def find_task(self) -> EndedJob:
-        """Replace `head` with the name of the task, and return this record."""
-        self.task, self.head = self.task or find_task(self.head), b""
-        return self
+
+def to_ended(jobs: list[DoneJob]) -> list[EndedJob]:
+    return [
+        EndedJob(
+            id, "done", at_ms, run_ms, attempts, task if isinstance(task, str) else find_task(task)
+        )
+        for id, at_ms, run_ms, attempts, task in jobs
+    ]
 
 
 def find_task(head: bytes) -> str:

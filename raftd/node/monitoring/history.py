@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from raftd.common.histogram import Histogram
 from raftd.jobs.machine import StateMachine
-from raftd.node.monitoring.ended_jobs import HEAD_BYTES, MAX_ENDED_JOBS, EndedJob
+from raftd.node.monitoring.ended_jobs import HEAD_BYTES, MAX_ENDED_JOBS, EndedJob, to_ended
 from raftd.node.monitoring.figures import HistoryPoint, JobTally, combine, count_buckets
 from raftd.node.monitoring.job_counts import TubeChanges, sum_changes
 from raftd.node.monitoring.job_events import JobEventBuffer
@@ -348,8 +348,8 @@ class NodeHistory:
         done, ended = history.read_jobs() if history is not None else ([], [])
         for unsampled in (self._unsampled, self._observer.outcomes.pending):
             if (changes := unsampled.get(tube)) is not None:
-                done, ended = done + changes.done, ended + changes.ended
-        jobs = [job.find_task() for job in done[-MAX_ENDED_JOBS:] + ended[-MAX_ENDED_JOBS:]]
+                done, ended = done + to_ended(changes.done), ended + changes.ended
+        jobs = done[-MAX_ENDED_JOBS:] + ended[-MAX_ENDED_JOBS:]
         return sorted(jobs, key=attrgetter("at_ms"))[::-1]
 
     def tube_series(self, tube: str, span: Span) -> TubeSeries:

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from heapq import nlargest
 from operator import attrgetter
 
-from msgspec import Struct
-
-from raftd.node.monitoring.ended_jobs import EndedJob
+from raftd.node.monitoring.ended_jobs import DoneJob, EndedJob
 
 #: The maximum number of tubes in a metric. Each tube adds several lines to every scrape.
 MAX_METRIC_TUBES = 100
@@ -23,7 +21,8 @@ MAX_METRIC_TUBES = 100
 IDLE_TUBE_MS = 600_000
 
 
-class TubeChanges(Struct, gc=False):
+@dataclass(slots=True)  # its fields are faster to update than those of a Struct
+class TubeChanges:
     """The events of a tube since the last sample.
 
     `added` and `removed` include jobs that moved between tubes; `put` and `gone` do not. `waits`
@@ -40,10 +39,10 @@ class TubeChanges(Struct, gc=False):
     completed: int = 0
     failed: int = 0
     died: int = 0
-    waits: bytearray = bytearray()
-    runs: bytearray = bytearray()
-    done: list[EndedJob] = []
-    ended: list[EndedJob] = []
+    waits: bytearray = field(default_factory=bytearray)
+    runs: bytearray = field(default_factory=bytearray)
+    done: list[DoneJob] = field(default_factory=list)
+    ended: list[EndedJob] = field(default_factory=list)
 
     @property
     def added(self) -> int:

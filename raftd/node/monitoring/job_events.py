@@ -117,18 +117,17 @@ class JobEventBuffer:
         entry, tube, deadline_ms = machine.applied_index, job.tube.name, 0
         if entry != self._entry:
             self._entry, self._number_offset = entry, 1 - end
-        if kind is _PUT:
-            if not tube.startswith(RESULT_TUBE_PREFIX):
-                self.observer.outcomes.pending[tube].put += len(run) if run else 1
-        elif kind is _RESERVED_EVENT:
-            self.observer.job_reserved(job)
-        elif kind is _DELETED and state is _RESERVED:
+        if kind is _DELETED and state is _RESERVED:
             self.observer.job_done(job)
         else:
-            self.observer.job_changed(kind, job)
-        has_deadline = kind is not _DELETED and (state is _RESERVED or state is _DELAYED)
-        if has_deadline and job.deadline_ms < WAITING_MS:
-            deadline_ms = job.deadline_ms
+            if kind is _RESERVED_EVENT:
+                self.observer.job_reserved(job)
+            elif kind is not _PUT:
+                self.observer.job_changed(kind, job)
+            elif not tube.startswith(RESULT_TUBE_PREFIX):
+                self.observer.outcomes.pending[tube].put += len(run) if run else 1
+            if (state is _RESERVED or state is _DELAYED) and job.deadline_ms < WAITING_MS:
+                deadline_ms = job.deadline_ms
         number, id, now_ms = self._number_offset, job.id - end, machine.now_ms
         source = _Run(end, run) if run else session
         row = _Row(entry, number, now_ms, kind, id, tube, source, job.token, deadline_ms)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import OrderedDict
 from itertools import islice
+from typing import TypeVar
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import NO_NODE, Job, JobEventKind, JobState, Tube, Wait
@@ -35,6 +36,11 @@ _MAX_READY_TIMES = 25_000
 #: The maximum number of jobs that are known to be the retries of frameworks (up to 5 MB).
 MAX_RETRIES = 10_000
 
+#: The bucket of each duration below `_SHORT_MS`, because a binary search is slower.
+_SHORT_MS = 2_000
+_BUCKETS = [bisect_left(BOUNDS_MS, time_ms) for time_ms in range(_SHORT_MS)]
+
+_Record = TypeVar("_Record")
 _FAILURES = frozenset(
     {JobEventKind.FAILED, JobEventKind.BURIED, JobEventKind.TIMED_OUT, JobEventKind.REQUEUED}
 )
@@ -73,31 +79,37 @@ class JobObserver(MeasurementListener):
         self._last_run: tuple[int, int | None] = (0, None)
 
     def job_reserved(self, job: Job) -> None:
-        now_ms, activity = self._machine.now_ms, job.activity
+        now_ms, activity, starts = self._machine.now_ms, job.activity, self._starts
         changes = self.outcomes.pending[job.tube.name]
         changes.taken += 1
         if self._ready_times and job.id in self._ready_times:
             changes.waits.append(bisect_left(BOUNDS_MS, now_ms - self._ready_times.pop(job.id)))
         elif activity.reserves == 1:
-            wait_ms = now_ms - job.created_ms - activity.delay_ms
-            changes.waits.append(bisect_left(BOUNDS_MS, wait_ms))
-        if len(self._starts) < _MAX_STARTS:
+            ms = now_ms - job.created_ms - activity.delay_ms
+            changes.waits.append(
+                _BUCKETS[ms] if 0 <= ms < _SHORT_MS else bisect_left(BOUNDS_MS, ms)
+            )
+        if len(starts) < _MAX_STARTS:
             is_prefetched = activity.holder[0] == NO_NODE and self._find_full_subscription(job)
-            self._starts[job.token] = -now_ms if is_prefetched else now_ms
+            starts[job.token] = -now_ms if is_prefetched else now_ms
 
     def job_done(self, job: Job) -> None:
-        changes, activity, body = self.outcomes.pending[job.tube.name], job.activity, job.body
+        now_ms, activity = self._machine.now_ms, job.activity
+        changes = self.outcomes.pending[job.tube.name]
         changes.gone += 1
-        run_ms = self._end_attempt(job)
+        if activity.holder[0] == NO_NODE:
+            ms = self._end_attempt(job)
+        elif (ms := self._starts.pop(job.token, None)) is not None:  # it cannot be prefetched
+            ms = now_ms - ms
         if self._is_reported:
             self._is_reported = False
             return
         changes.completed += 1
-        if run_ms is not None:
-            changes.runs.append(bisect_left(BOUNDS_MS, run_ms))
-        head = body[: self.head_bytes] if type(body) is bytes else b""
-        attempts, done = activity.reserves - activity.releases, changes.done
-        done.append(EndedJob(job.id, "done", self._machine.now_ms, run_ms, attempts, head))
+        if ms is not None:
+            changes.runs.append(_BUCKETS[ms] if ms < _SHORT_MS else bisect_left(BOUNDS_MS, ms))
+        body, done = job.body, changes.done
+        head = body[: self.head_bytes] if type(body) is bytes else ""
+        done.append((job.id, now_ms, ms, activity.reserves - activity.releases, head))
         if len(done) > self.max_ended_jobs:
             del done[0]
 
@@ -141,10 +153,11 @@ class JobObserver(MeasurementListener):
         if outcome == "started":
             return
         error = report.error[:MAX_FAILED_ATTEMPT_LENGTH]
-        ended = EndedJob(
-            id, outcome, machine.now_ms, report.run_ms, report.attempts, b"", report.task, error
-        )
-        self._append(changes.done if outcome == "done" else changes.ended, ended)
+        fields = machine.now_ms, report.run_ms, report.attempts, report.task
+        if outcome == "done":
+            self._append(changes.done, (id, *fields))
+        else:
+            self._append(changes.ended, EndedJob(id, outcome, *fields, error))
         if outcome == "cancelled":
             return
         if report.run_ms is not None:
@@ -172,7 +185,7 @@ class JobObserver(MeasurementListener):
         self._last_run = job.token, run_ms
         if run_ms is not None:
             changes.runs.append(bisect_left(BOUNDS_MS, run_ms))
-        task = find_task(_read_head(job))
+        task = _read_task(job)
         self.errors.add(job.tube.name, job.id, task, error, traceback, machine.now_ms)
 
     def _job_ended(self, job: Job, outcome: Outcome, changes: TubeChanges) -> None:
@@ -180,12 +193,12 @@ class JobObserver(MeasurementListener):
         earlier, _ = self.retries.pop(job.id, (0, b""))
         ended = EndedJob(
             *(job.id, outcome, self._machine.now_ms, run_ms if token == job.token else None),
-            *(earlier + job.activity.reserves - job.activity.releases, _read_head(job)),
+            *(earlier + job.activity.reserves - job.activity.releases, _read_task(job)),
             error=find_last_error(self._machine, job)[0][:MAX_FAILED_ATTEMPT_LENGTH],
         )
-        self._append(changes.ended, ended.find_task())
+        self._append(changes.ended, ended)
 
-    def _append(self, jobs: list[EndedJob], job: EndedJob) -> None:
+    def _append(self, jobs: list[_Record], job: _Record) -> None:
         jobs.append(job)
         del jobs[: -self.max_ended_jobs]
 
@@ -211,8 +224,8 @@ class JobObserver(MeasurementListener):
         return None
 
 
-def _read_head(job: Job) -> bytes:
-    return job.body[:HEAD_BYTES] if isinstance(job.body, bytes) else b""
+def _read_task(job: Job) -> str:
+    return find_task(job.body[:HEAD_BYTES]) if isinstance(job.body, bytes) else ""
 
 
 def _is_first_delay(kind: JobEventKind, job: Job) -> bool:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from msgspec import Raw, Struct, field, msgpack
 
-from raftd.node.monitoring.ended_jobs import MAX_ENDED_JOBS, EndedJob
+from raftd.node.monitoring.ended_jobs import MAX_ENDED_JOBS, DoneJob, EndedJob, to_ended
 from raftd.node.monitoring.figures import HistoryPoint, JobTally
 from raftd.node.monitoring.recent_errors import RECENT_MINUTES
 
@@ -87,13 +87,13 @@ class TubeHistory(Struct, array_like=True, gc=False):
         tallies[1] = _add_to(tallies[1], new)
         self.sample = new.sample
 
-    def add_jobs(self, done: list[EndedJob], ended: list[EndedJob], retention: Retention) -> None:
+    def add_jobs(self, done: list[DoneJob], ended: list[EndedJob], retention: Retention) -> None:
         """Add jobs that have ended with and without success."""
         count = retention.ended_jobs
         if done:
-            self.done = _append(self.done, [job.find_task() for job in done[-count:]], count)
+            self.done = _append(self.done, to_ended(done[-count:]), count)
         if ended:
-            self.ended = _append(self.ended, [job.find_task() for job in ended[-count:]], count)
+            self.ended = _append(self.ended, ended, count)
 
     def read_jobs(self) -> tuple[list[EndedJob], list[EndedJob]]:
         """Return the jobs that have ended with and without success, oldest first."""

@@ -29,8 +29,8 @@ def make_changes(random: Random, jobs: int) -> TubeChanges:
     """Return the changes of a tube whose times vary by a factor of 30, and whose jobs can fail."""
     waits, runs = (bytearray(random.choices(range(30, 60), k=jobs)) for _ in range(2))
     task = "shop.tasks.send_mail"
-    done = [EndedJob(10**9 + jobs, "done", 10**12, 1_000, 1, task=task) for _ in range(2)]
-    dead = EndedJob(10**9, "dead", 10**12, 1_000, 5, b"", task, "TimeoutError: no reply")
+    done = [(10**9 + jobs, 10**12, 1_000, 1, task) for _ in range(2)]
+    dead = EndedJob(10**9, "dead", 10**12, 1_000, 5, task, "TimeoutError: no reply")
     return TubeChanges(jobs, jobs, 0, 0, jobs, 0, jobs, 1, 1, waits, runs, done, [dead])
 
 
