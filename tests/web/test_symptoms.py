@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from raftd.node.monitoring.figures import Figures
 from raftd.schema import commands as c
 from raftd.schema import operations as o
+from raftd.schema.figures import Figures
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.web.dashboard.symptoms import (
     BASELINE_S,

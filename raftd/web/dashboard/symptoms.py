@@ -16,8 +16,8 @@ from msgspec import Struct
 from raftd.jobs.capacity import sizes
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Tube
-from raftd.node.monitoring.figures import Figures
 from raftd.node.monitoring.history import NodeHistory
+from raftd.schema.figures import Figures
 from raftd.schema.policy import NO_POLICY
 from raftd.web.v1.tube_listing import find_oldest_ready
 from raftd.wire.peer import PeerStatusReply
