@@ -1,7 +1,7 @@
 """Plans that consist of the events that expose one mutant.
 
 Few ordinary seeds combine the events that a rare mutant needs, and a recorded seed loses them when
-`plan.py` or the timing of a run changes. Most seeds of a focused plan detect the mutant instead.
+`plan.py` or the timing of a run changes. A focused plan detects it within a few seeds.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ _OPTIONS = SimOptions(
     disk_us=(200, 2_000),
     sector_bytes=512,
     survival_rate=0.5,
-    clock_rates=(1.0, 1.0, 1.0),
-    wall_offsets_s=(0, 0, 0),
+    clock_rates=(),
+    wall_offsets_s=(),
     clients=3,
     pipeline=4,
     verbs={"put": 1},
@@ -70,6 +70,8 @@ class Focus(NamedTuple):
             number = next(at for at, fields in enumerate(EXAMPLES, 1) if self.policy in fields)
             events.append(Event(_POLICY_MS, "session policy", (0, 1, number, 1)))
         options = replace(_OPTIONS, seed=seed, **self.options)
+        machines = options.nodes + options.spares
+        options = replace(options, clock_rates=(1.0,) * machines, wall_offsets_s=(0,) * machines)
         return SimPlan(options, sorted(events, key=lambda event: event.at_ms))
 
 

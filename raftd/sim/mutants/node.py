@@ -21,6 +21,7 @@ from raftd.node.wall_clock import SystemClocks
 from raftd.raft.messages import Entry
 from raftd.raft.ready import Ready
 from raftd.schema import commands as c
+from raftd.sim.mutants.focus import Focus
 from raftd.sim.mutants.registry import mutant
 from raftd.wire.peer import Refusal
 
@@ -37,7 +38,12 @@ def _incarnation_used_early(original: Any) -> Any:
     return reopen
 
 
-@mutant("log time follows the wall clock after a restart", SystemClocks, "log_ms")
+@mutant(
+    "log time follows the wall clock after a restart",
+    SystemClocks,
+    "log_ms",
+    focus=Focus({"clock at a restart": 6}),
+)
 def _log_time_follows_wall_clock(original: Any) -> Any:
     return property(lambda self: self.wall_ms)
 
@@ -259,7 +265,12 @@ def _job_events_numbered_by_process(original: Any) -> Any:
     return add
 
 
-@mutant("schedule ignores a clock that was set back", ScheduleProposals, "_recalculate")
+@mutant(
+    "schedule ignores a clock that was set back",
+    ScheduleProposals,
+    "_recalculate",
+    focus=Focus({"session schedule": 20, "wall clock": 12}),
+)
 def _schedule_ignores_clock(original: Any) -> Any:
     return lambda self, machine, budget: None
 

@@ -139,7 +139,12 @@ def _full_tube_accepts_one_more_job(original: Any) -> Any:
     return lambda machine, tube, jobs, size_bytes: original(machine, tube, jobs - 1, size_bytes)
 
 
-@mutant("newest job dropped from a full tube", enforcement, "_least_urgent_jobs")
+@mutant(
+    "newest job dropped from a full tube",
+    enforcement,
+    "_least_urgent_jobs",
+    focus=Focus(SESSION_WORK, policy="overflow"),
+)
 def _newest_job_dropped_from_a_full_tube(original: Any) -> Any:
     return lambda machine, tube: iter(list(original(machine, tube))[::-1])
 

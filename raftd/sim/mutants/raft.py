@@ -76,7 +76,12 @@ def _candidates_disrupt_an_active_leader(original: Any) -> Any:
     return lambda self, sender: False
 
 
-@mutant("votes with an uncertain log tail count in full", Election, "vote_reply_received")
+@mutant(
+    "votes with an uncertain log tail count in full",
+    Election,
+    "vote_reply_received",
+    focus=Focus({"damaged disk": 20, "fork": 8, "client put": 50}),
+)
 def _uncertain_votes_count_in_full(original: Any) -> Any:
     return lambda self, sender, message: original(
         self, sender, msgspec.structs.replace(message, uncertain=False)
@@ -143,7 +148,12 @@ def _repeated_vote_sent_early(original: Any) -> Any:
     return request_vote_received
 
 
-@mutant("entries of an old term committed by counting", Leader, "advance_commit")
+@mutant(
+    "entries of an old term committed by counting",
+    Leader,
+    "advance_commit",
+    focus=Focus({"fork": 12}, {"limits": {"append_bytes": 1}}),
+)
 def _old_term_committed(original: Any) -> Any:
     def advance(self: Leader) -> None:
         raft, log = self._raft, self._raft.log
@@ -327,7 +337,12 @@ def _transfer_never_times_out(original: Any) -> Any:
     return lambda self: None
 
 
-@mutant("learner counts for commits", Leader, "advance_commit")
+@mutant(
+    "learner counts for commits",
+    Leader,
+    "advance_commit",
+    focus=Focus({"add": 6, "client put": 200, "stalled disk": 6}, {"spares": 4}),
+)
 def _learner_counts(original: Any) -> Any:
     def advance(self: Leader) -> None:
         raft, followers = self._raft, self.replication.progress
@@ -363,7 +378,12 @@ def _old_and_new_voters_counted_together(original: Any) -> Any:
     return update
 
 
-@mutant("joint configuration left before it is committed", Leadership, "commit_advanced")
+@mutant(
+    "joint configuration left before it is committed",
+    Leadership,
+    "commit_advanced",
+    focus=Focus({"remove": 6, "client put": 600}, {"disk_us": (20_000, 60_000)}),
+)
 def _joint_configuration_left_early(original: Any) -> Any:
     def commit_advanced(self: Leadership) -> None:
         membership = self._raft.membership

@@ -13,8 +13,11 @@ from raftd.jobs.state import Queue
 from raftd.jobs.workflows import dependencies, groups
 from raftd.jobs.workflows.tables import GroupRules, TubeGroups
 from raftd.schema import operations as o
+from raftd.sim.mutants.focus import Focus
 from raftd.sim.mutants.jobs import replace_transition
 from raftd.sim.mutants.registry import mutant
+
+_WORKFLOWS = Focus({"session workflow": 300, "session reserve": 150, "session finish": 100})
 
 
 @mutant("jobs without a group go first", TubeGroups, "select_next")
@@ -22,7 +25,7 @@ def _jobs_without_a_group_go_first(original: Any) -> Any:
     return lambda self, ungrouped: ungrouped or original(self, None)
 
 
-@mutant("group limit ignored", GroupRules, "from_policy")
+@mutant("group limit ignored", GroupRules, "from_policy", focus=_WORKFLOWS)
 def _group_limit_ignored(original: Any) -> Any:
     return classmethod(lambda cls, policy: replace(original.__func__(cls, policy), concurrency=0))
 
@@ -36,7 +39,7 @@ def _retry_goes_to_the_end_of_its_group(original: Any) -> Any:
     return reservation_ended
 
 
-@mutant("buried job keeps its place in its group", groups, "job_stopped")
+@mutant("buried job keeps its place in its group", groups, "job_stopped", focus=_WORKFLOWS)
 def _buried_job_keeps_its_place_in_its_group(original: Any) -> Any:
     return lambda queue, job: None
 
@@ -51,7 +54,7 @@ def _groups_keep_their_earlier_policy(original: Any) -> Any:
     return lambda queue, tube: None
 
 
-@mutant("unblocked job not dispatched", reservations, "dispatch_unblocked")
+@mutant("unblocked job not dispatched", reservations, "dispatch_unblocked", focus=_WORKFLOWS)
 def _unblocked_job_not_dispatched(original: Any) -> Any:
     return lambda queue: None
 
@@ -71,7 +74,7 @@ def _children_outlive_a_cancelled_parent(original: Any) -> Any:
     return dependencies.drop_parent
 
 
-@mutant("children of an expired parent rejected", parents, "is_abandoned")
+@mutant("children of an expired parent rejected", parents, "is_abandoned", focus=_WORKFLOWS)
 def _children_of_an_expired_parent_rejected(original: Any) -> Any:
     return lambda queue, id: False
 
