@@ -3,7 +3,8 @@
 python -m tests.browser.incidents [--nodes N]
 
 The program simulates a quiet period and then the incidents as fast as it can. It then prints the
-address of the dashboard, and continues in real time until its standard input is closed.
+address of the dashboard, and continues in real time until its standard input is closed. It takes no
+further samples, so the figures are the same in each run, however long a test takes.
 """
 
 from __future__ import annotations
@@ -216,8 +217,6 @@ def start_dashboard(cluster: SimCluster, reactor: Any) -> WebApplication:
     web.site.clock = reactor  # for the timeouts of real connections
     web.attach(cluster[cluster.leader])
     web.startService()
-    history = cluster[cluster.leader].history
-    repeat(clock, SAMPLE_INTERVAL_S, lambda: list(history.sample())).startService()
     return web
 
 
@@ -245,7 +244,11 @@ def main(nodes: int) -> None:
     cluster.run(3_000)  # for the election
     scheduler = cluster.scheduler
     web = start_dashboard(cluster, reactor)
+    history = cluster[cluster.leader].history
+    sampling = repeat(scheduler, SAMPLE_INTERVAL_S, lambda: list(history.sample()))
+    sampling.startService()
     stage(cluster)
+    sampling.stopService()
     port = reactor.listenTCP(0, web.site, interface="127.0.0.1")
     click.echo(f"http://127.0.0.1:{port.getHost().port}")
     task.LoopingCall(lambda: scheduler.run(scheduler.now_us + 10_000)).start(0.01)

@@ -40,8 +40,9 @@ def get_concern(page: Any, tube: str) -> Any:
     return page.locator(".concerns li", has=page.get_by_role("link", name=tube, exact=True))
 
 
-def test_first_screen_names_the_five_tubes_and_no_other(dashboard, open_page):
-    page = open_page(dashboard, **LAPTOP)
+@pytest.mark.parametrize("screen", [LAPTOP, PHONE], ids=["laptop", "phone"])
+def test_first_screen_names_the_five_tubes_and_no_other(dashboard, open_page, screen):
+    page = open_page(dashboard, **screen)
     symptoms = {
         FAILING: r"\d\d% of the attempts fail .* up from",
         ABANDONED: "No worker is taking jobs",
@@ -60,7 +61,11 @@ def test_first_screen_names_the_five_tubes_and_no_other(dashboard, open_page):
     ("tube", "link", "causes"),
     [
         (FAILING, "Show the errors", ["task billing.charge", r'rates\[order\["currency"\]\]']),
-        (ABANDONED, "Show the history", [r"The last job was reserved \d min ago", "completed 0/s"]),
+        (
+            ABANDONED,
+            "Show the history",
+            [r"The last job was reserved \d+ min ago", "completed 0/s"],
+        ),
         (SLOW, "Show the times", ["All workers are busy", r"^Running time.*\d s"]),
         (HELD, "Open job", [r"ValueError: entry \d+ does not balance", "Replay …"]),
         (FULL, "Show the history", ["New jobs are rejected", r"Ready jobs.*(19\d|200)"]),

@@ -1,4 +1,4 @@
-"""What needs attention, as `/summary` sends it from simulated nodes."""
+"""The list of concerns in `/summary`, on simulated nodes."""
 
 from __future__ import annotations
 

@@ -372,7 +372,7 @@ def _duration(seconds: float) -> str:
         if seconds >= 2 * unit_s:
             return f"{seconds / unit_s:.0f} {unit}"
     if seconds < 1:
-        return f"{seconds * 1000:.0f} ms"
+        return f"{round(seconds * 1000, -1 if seconds >= 0.1 else 0):.0f} ms"
     return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
 
 

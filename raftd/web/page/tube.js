@@ -86,13 +86,13 @@ export function tubeView(name, cause) {
     ];
     return [
       heading,
+      symptomList(row.symptoms),
+      sections.map(([key, section]) => key === cause && section),
       h(
         "section",
-        { "aria-label": "Diagnosis", class: "diagnosis" },
-        symptomList(row.symptoms),
+        { key: "diagnosis", "aria-label": "Diagnosis", class: "diagnosis" },
         h("ul", {}, findings.map((text) => h("li", { key: text }, text))),
       ),
-      sections.map(([key, section]) => key === cause && section),
       tiles(row, view.jobs.deadLetters),
       actions(tube),
       sections.map(([key, section]) => key !== cause && section),
