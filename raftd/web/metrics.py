@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from functools import partial
 from heapq import nlargest
 from math import nan
@@ -32,6 +32,8 @@ from raftd.server.context import ServerContext
 from raftd.web.v1.tube_listing import TUBE_VALUES, count_groups, find_oldest_ready
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+#: With more tubes, a scrape takes several reactor iterations, because it scans all tubes.
+_MAX_TUBES_AT_ONCE = 1_000
 _ROLES = ("leader", "follower", "candidate")
 _STATES = ("ready", "blocked", "delayed", "reserved", "buried")
 
@@ -42,12 +44,9 @@ class NodeCollector(Collector):
         self._context = context
 
     def collect(self) -> Iterable[Metric]:
-        yield from self._consensus()
-        yield from self._storage()
-        yield from self._queue()
-        yield from self._tubes()
-        yield from self._outcomes()
-        yield from self._clients()
+        sections = (self._consensus, self._storage, self._queue, self._tubes, self._outcomes)
+        for section in (*sections, self._clients):
+            yield from list(section())  # the queue can change while the caller pauses
 
     def _consensus(self) -> Iterable[Metric]:
         node, raft = self._node, self._node.raft
@@ -286,15 +285,30 @@ def _histogram(name: str, documentation: str, histogram: Histogram) -> Histogram
     )
 
 
+class _Collected(Collector):
+    def __init__(self, family: Metric) -> None:
+        self._family = family
+
+    def collect(self) -> Iterable[Metric]:
+        return [self._family]
+
+
 class Metrics:
     """The metrics of the node, its process and the Python interpreter."""
 
     def __init__(self, node: Node, context: ServerContext) -> None:
+        self._node = node
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(NodeCollector(node, context))
         ProcessCollector(registry=self._registry)
         PlatformCollector(registry=self._registry)
         GCCollector(registry=self._registry)
 
-    def text(self) -> bytes:
-        return generate_latest(self._registry)
+    def render(self) -> Generator[None, None, bytes]:
+        """Return the text. With many tubes, compute it incrementally."""
+        parts = []
+        for family in self._registry.collect():
+            if len(self._node.machine.tubes) > _MAX_TUBES_AT_ONCE:
+                yield
+            parts.append(generate_latest(_Collected(family)))
+        return b"".join(parts)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from twisted.internet.defer import Deferred
+
 from raftd.common.clock import Clock
 from raftd.node.node import Node
 from raftd.server.auth.permissions import Permissions, can_read_everything
 from raftd.server.auth.refusals import READ_ALL, explain
 from raftd.server.context import ServerContext
 from raftd.server.health import find_unready_reason
-from raftd.web.http.site import HttpRequest
+from raftd.server.runtime.slices import run_in_slices
+from raftd.web.http.site import HttpRequest, respond
 from raftd.web.metrics import CONTENT_TYPE, Metrics
 
 #: How long metrics are cached, in seconds.
@@ -67,7 +70,13 @@ class Operations:
         if not can_read_everything(self._node, call.login):
             call.problem("not-authorized", explain(Permissions(self._node, call.login), READ_ALL))
             return
+        if self._clock.seconds() - self._cached_at_s < METRICS_CACHE_S:
+            call.reply(200, self._cached_metrics, CONTENT_TYPE)
+        else:
+            Deferred.fromCoroutine(respond(call, self._render_metrics))
+
+    async def _render_metrics(self, call: HttpRequest) -> None:
         now_s = self._clock.seconds()
-        if now_s - self._cached_at_s >= METRICS_CACHE_S:
-            self._cached_metrics, self._cached_at_s = self._metrics.text(), now_s
+        self._cached_metrics = await run_in_slices(self._clock, self._metrics.render())
+        self._cached_at_s = now_s
         call.reply(200, self._cached_metrics, CONTENT_TYPE)

@@ -20,6 +20,7 @@ from raftd.daemon.service import STOP_TIMEOUT_S, RaftdService
 from raftd.errors import ConfigError
 from raftd.limits import LIMITS, Limits
 from raftd.server.peer.dialler import describe_majority
+from raftd.server.runtime.slices import run_in_slices
 from raftd.testing.local_cluster import free_ports
 from raftd.web.auth.csrf import has_unknown_host
 from raftd.web.metrics import Metrics
@@ -197,7 +198,7 @@ async def test_metrics_report_failed_snapshots(tmp_path, monkeypatch):
     async def take() -> bytes:
         node.compaction.take(node.machine, is_due=True, body_files=())
         assert await until(lambda: not node.compaction.is_taking)
-        return metrics.text()
+        return await run_in_slices(reactor, metrics.render())
 
     def refuse(path, parts, done) -> None:
         reactor.callLater(0, done, OSError("no space"))

@@ -96,3 +96,11 @@ def test_user_gets_the_history_of_readable_tubes_only():
     for path in ("series", "errors", "ended"):
         statuses = [http.get(f"/v1/tubes/{tube}/{path}", "a") for tube in ("ann-1", "bob")]
         assert statuses == [200, 403]
+
+
+def test_scrape_of_many_tubes_is_complete(monkeypatch):
+    monkeypatch.setattr("raftd.web.metrics._MAX_TUBES_AT_ONCE", 0)
+    reply = Listeners().http().connect().send(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n")
+    assert reply.startswith(b"HTTP/1.1 200")
+    assert b"raftd_info{" in reply
+    assert b"python_gc_collections_total{" in reply

@@ -14,9 +14,12 @@ import pytest
 from raftd.limits import MAX_ERROR_LENGTH, MAX_TRACEBACK_LENGTH
 from raftd.node.monitoring import history as limits
 from raftd.node.monitoring.ended_jobs import EndedJob
-from raftd.node.monitoring.job_counts import TubeChanges
+from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES, TubeChanges
 from raftd.node.monitoring.recent_errors import MAX_KINDS
 from raftd.node.monitoring.tube_history import PackedTube
+from raftd.server.context import ServerContext
+from raftd.web.metrics import Metrics
+from tests.node.harness import started
 from tests.node.monitoring.harness import Queue
 
 pytestmark = pytest.mark.load
@@ -110,3 +113,19 @@ def test_history_of_20_000_active_tubes_is_small_and_never_pauses_the_node():
     assert history.tube_series(NAMES[0], "1w").completed[0] > 0
     assert size_bytes < 100_000_000
     assert max(pauses_s.values()) < MAX_PAUSE_S, pauses_s
+
+
+def test_metrics_of_20_000_active_tubes_never_pause_the_node():
+    node, random = started()[1], Random(57)
+    outcomes = node.job_events.observer.outcomes
+    for name in NAMES:
+        outcomes.pending[node.machine.tube(name).name] = make_changes(random, 1)
+    assert len(outcomes.read_tubes(node.machine.now_ms)) == MAX_METRIC_TUBES
+    metrics = Metrics(node, ServerContext())
+    gc.freeze()
+    try:
+        pause_s = measure_pause_s(metrics.render())
+    finally:
+        gc.unfreeze()
+    print(f"pause: {pause_s}")
+    assert pause_s < MAX_PAUSE_S
