@@ -20,6 +20,7 @@ function describeTolerance(nodes) {
   const voters = nodes.filter((node) => node.state === "voter");
   const failures = Math.ceil(voters.length / 2) - 1 - voters.filter(isDisconnected).length;
   if (failures < 0) return "This node is not connected to a majority.";
+  if (voters.length === 1) return "With one voter, the cluster tolerates no failure.";
   if (failures === 0) return "The cluster cannot tolerate another failure.";
   return `The cluster tolerates ${plural(failures, "more failure")}.`;
 }
