@@ -43,7 +43,7 @@ _RULES: dict[str, tuple[str, bool]] = {
     "cli": (f"bench chaos sim testing work client config pki web.auth.csrf {_NODE}", True),
     "cli.cluster.serve": ("daemon.options tap", False),
     "django": ("client work", False),
-    "django.management": ("django client work cli.queue.work cli.support.errors", False),
+    "django.management": ("django client work cli.queue.work cli.support.diagnostics", False),
     "__main__": ("cli", False),
 }
 PACKAGES = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.errors import warn
+from raftd.cli.support.diagnostics import warn
 from raftd.cli.support.values import find_secret, read_secret_file
 from raftd.common.textfile import TextFileError
 

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
-from raftd.cli.support.errors import print_error
+from raftd.cli.support.diagnostics import print_error
 from raftd.cli.support.output import (
     JsonFormat,
     Progress,

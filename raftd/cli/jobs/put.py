@@ -12,7 +12,7 @@ import click
 
 from raftd.cli.jobs.wait import check_can_wait, wait_for_result, wait_timeout_option
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.errors import warn
+from raftd.cli.support.diagnostics import warn
 from raftd.cli.support.job_options import key_option, new_job_options
 from raftd.cli.support.output import progress_bar
 from raftd.cli.support.times import parse_time

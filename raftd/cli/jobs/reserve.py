@@ -7,7 +7,7 @@ import sys
 import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.errors import print_error
+from raftd.cli.support.diagnostics import print_error
 from raftd.cli.support.job_output import format_children, format_headers, print_body, to_json_fields
 from raftd.cli.support.output import json_object, print_json
 from raftd.cli.support.values import SECONDS, is_specified

@@ -7,7 +7,7 @@ from contextlib import suppress
 import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.errors import print_error
+from raftd.cli.support.diagnostics import print_error
 from raftd.cli.support.job_output import OUTCOME_TEXTS, print_body
 from raftd.cli.support.values import ID, SECONDS, is_specified
 from raftd.client.errors import NotFound, TimedOut

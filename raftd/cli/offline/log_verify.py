@@ -7,7 +7,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from raftd.cli.backups.damaged_bodies import describe_damage, describe_file
-from raftd.cli.support.errors import print_error
+from raftd.cli.support.diagnostics import print_error
 from raftd.cli.support.output import build_table, create_console, format_size
 from raftd.common.console_width import ensure_width
 from raftd.errors import CorruptionError

@@ -10,7 +10,7 @@ import click
 from msgspec.structs import replace
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.errors import handle_errors
+from raftd.cli.support.diagnostics import handle_errors
 from raftd.cli.support.values import SECONDS, Number, is_specified
 from raftd.client.errors import Refused
 from raftd.errors import CommandRefused, describe_linux_requirement

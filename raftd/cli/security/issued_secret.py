@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import click
 
-from raftd.cli.support.errors import warn
+from raftd.cli.support.diagnostics import warn
 from raftd.cli.support.values import write_secret
 from raftd.client.admin_connection import LoginFailed, NodeUnreachable
 from raftd.common.passwords import hash_token, new_token

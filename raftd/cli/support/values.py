@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, cast
 import click
 from click.core import ParameterSource
 
-from raftd.cli.support.errors import warn
+from raftd.cli.support.diagnostics import warn
 from raftd.client.url import HostPort
 from raftd.client.url_parameters import without_secrets
 from raftd.common.addresses import parse_address

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from raftd.cli.main import main
 from raftd.cli.support.cluster_options import cluster_options
-from raftd.cli.support.errors import handle_errors
+from raftd.cli.support.diagnostics import handle_errors
 from raftd.client.tls import TlsFiles
 
 CONFIG = """

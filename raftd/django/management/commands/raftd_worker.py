@@ -12,7 +12,7 @@ from django.db import connections
 from django.utils.log import RequireDebugTrue
 
 from raftd.cli.queue.work import IS_EMBEDDED, work
-from raftd.cli.support.errors import handle_errors
+from raftd.cli.support.diagnostics import handle_errors
 from raftd.client.url import url_or_default
 from raftd.django.api import signals, task_backends
 from raftd.django.backend import RaftdBackend

@@ -6,7 +6,7 @@ import click
 import pytest
 
 from raftd.cli.main import main
-from raftd.cli.support.errors import handle_errors
+from raftd.cli.support.diagnostics import handle_errors
 from raftd.client.admin_connection import LoginFailed, NodeUnreachable
 from raftd.errors import CommandRefused, LocalError, NoReply
 
