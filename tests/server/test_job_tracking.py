@@ -109,8 +109,8 @@ def test_waits_and_searches_reveal_nothing_without_the_right_to_read():
         (2, w.Waited("unknown"))
     ]
     refusals = replies(ann.send(*(w.FindRequest(3, Search(tube)) for tube in ("secret", "none"))))
-    assert refusals[0] == refusals[1]
-    assert type(refusals[0]) is w.Failed
+    # Each refusal names only the tube of its request.
+    assert w.Failed(refusals[0].outcome, refusals[0].text.replace("secret", "none")) == refusals[1]
     change_access(listeners, "root", g.RemoveGrant("ann", grant))
     root.submit(o.CancelJobs([1]))
     assert ann.wait(0) == [(1, w.Waited("unknown"))]
