@@ -34,6 +34,15 @@ def handler(function, name_step=lambda job: read_step(job.body)):
     return run
 
 
+def _finish(job, result, successors):
+    """Delete a job and put its successors, whose own records show whether that has succeeded.
+
+    The step is recorded first, because the worker can be killed after the delete.
+    """
+    record("done", read_step(job.body))
+    job.delete(result, put=successors)
+
+
 @handler
 def pay(job, order):
     card = job.headers["card"]
@@ -44,7 +53,7 @@ def pay(job, order):
             time.sleep(0.05)  # the attribute is all that an ordinary function can see
         raise Retry(0, "the bank did not answer")
     successors = [Successor(tube, f"{order}/{tube}", ttr=5) for tube in ("mail", "webhooks")]
-    job.delete(f"receipt for {order}", put=successors)
+    _finish(job, f"receipt for {order}", successors)
 
 
 def _check_file(job, order):
@@ -55,7 +64,7 @@ def _check_file(job, order):
 def resize(job, order):
     _check_file(job, order)
     step = f"{read_step(job.body)}-published"
-    job.delete("resized", put=[Successor("chores", step, parent=job.parent)])
+    _finish(job, "resized", [Successor("chores", step, parent=job.parent)])
 
 
 @handler
