@@ -18,7 +18,7 @@ from tempfile import mkdtemp
 from raftd.bench.report import pyplot
 from tests.paths import ROOT
 from tests.released.versions import RELEASED, extract_source
-from tests.shop.conditions import CONDITIONS
+from tests.shop.conditions import CONDITIONS, LOW_MEMORY_BYTES
 from tests.shop.deployment import Shop
 from tests.shop.soak import SETTINGS, Soak
 from tests.shop.trials import hold_conditions, run_trial
@@ -58,7 +58,8 @@ def try_conditions(names, arguments):
         node_source = extract_source(max(RELEASED), directory / "released")
         program_source = node_source if arguments.released else ROOT
     random = Random(f"{arguments.seed} {names}")
-    with Shop(directory, node_source, program_source) as shop:
+    settings = {"max_memory_bytes": LOW_MEMORY_BYTES} if "memory-limit" in names else {}
+    with Shop(directory, node_source, program_source, **settings) as shop:
         problems = run_trial(shop, partial(hold_conditions, shop, names, arguments.seconds, random))
     return report("+".join(names), shop, problems, started_s)
 

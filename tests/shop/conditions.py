@@ -21,6 +21,8 @@ from tests.shop.storefront import GONE
 
 #: Free space of a low disk. The threshold is at least 128 MiB.
 LOW_DISK_BYTES = 110 << 20
+#: The limit in trials with `memory-limit`. In other trials, a backlog must not evict results.
+LOW_MEMORY_BYTES = 2 << 20
 BUSY_PACE_S = 0.1
 #: Seconds after which a worker that receives no jobs counts as busy.
 BUSY_TIMEOUT_S = 2

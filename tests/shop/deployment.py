@@ -51,7 +51,7 @@ POLICIES = {
 USERS = {STOREFRONT: ("put", "read", "manage"), "worker": ("put", "work", "read", "manage")}
 #: Jobs per second that each user may put.
 QUOTA = 5_000
-MAX_MEMORY_BYTES = 2 << 20
+MAX_MEMORY_BYTES = 64 << 20
 DISK_BYTES = 1 << 30
 #: Seconds in which a counter places each of its kinds of orders once.
 PACE_S = 1.0
