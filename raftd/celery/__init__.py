@@ -13,5 +13,5 @@ Read the files in this order:
 4. `chords.py`: records the finished members of a chord.
 5. `endings.py`: finds the results that never arrive if a job is dead, cancelled or expired.
 6. `scheduled.py`: lists the delayed tasks for `inspect scheduled`.
-7. `reports.py`: tells the cluster how each task has ended.
+7. `reports.py`: reports the outcome of each task to the cluster.
 """

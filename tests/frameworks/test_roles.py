@@ -1,4 +1,4 @@
-"""Applications work with the user, URL and settings that `raftd user add` prints, and no more."""
+"""Applications need only the user, URL and settings that `raftd user add` prints."""
 
 from __future__ import annotations
 

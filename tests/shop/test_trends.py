@@ -1,4 +1,4 @@
-"""The soak test tells growth from a warm-up, from noise and from the cycle of snapshots."""
+"""The soak test distinguishes growth from a warm-up, from noise and from the cycle of snapshots."""
 
 from __future__ import annotations
 

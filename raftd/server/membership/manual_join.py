@@ -33,7 +33,7 @@ _T = TypeVar("_T")
 _TIMEOUT_S = 15.0
 _CHECK_TIMEOUT_S = 2.0
 _RETRY_S = 0.2
-#: The refusals that end by themselves, for example while another node joins.
+#: Temporary refusals, for example while another node joins.
 _TEMPORARY = {
     AdminOutcome.BUSY,
     AdminOutcome.NO_LEADER,
@@ -171,7 +171,7 @@ def _request(connection: AdminConnection, request: Request, reply_type: type[_T]
     while isinstance(reply := connection.send_request(request).reply, Failed):
         if reply.outcome not in _TEMPORARY or time.monotonic() >= until_s:
             raise ConfigError(reply.text)
-        time.sleep(_RETRY_S)
+        time.sleep(_RETRY_S)  # nodes do not signal the end of an election or a change
     if not isinstance(reply, reply_type):
         raise ConfigError(f"expected a {reply_type.__name__} reply, got {type(reply).__name__}")
     return reply

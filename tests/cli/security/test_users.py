@@ -1,4 +1,4 @@
-"""`raftd init`, `user add` and `grant`: what they print works, and refusals name the remedy."""
+"""Test `raftd init`, `user add` and `grant`, their URLs, and the remedies in refusals."""
 
 from __future__ import annotations
 
