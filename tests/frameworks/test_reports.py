@@ -113,7 +113,7 @@ def test_dramatiq(cluster):
     broker = raftd.dramatiq.RaftdBroker(url(cluster))
 
     def pay(order):
-        time.sleep(0.05)
+        time.sleep(0.05)  # a known running time for the report
         if order > 1:
             raise KeyError(order)
 
