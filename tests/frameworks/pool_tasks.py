@@ -38,7 +38,7 @@ def fail():
 
 @app.task(name="pay", autoretry_for=(KeyError,), max_retries=1, default_retry_delay=0)
 def pay(order, error=""):
-    time.sleep(0.05)
+    time.sleep(0.05)  # a known running time for the report
     if error:
         raise {"key": KeyError, "value": ValueError}[error](f"order {order}")
 
