@@ -403,7 +403,7 @@ def test_page_switches_to_another_node_when_its_node_fails(tmp_path, open_page):
         page.locator(".banner", has_text="Node 1 has not replied for").wait_for()
         page.locator(".banner", has_text="Switching to node").wait_for()
         page.wait_for_url(re.compile(rf"^{get_origin(cluster, 2)}|^{get_origin(cluster, 3)}"))
-        page.get_by_role("heading", name="Tubes").wait_for()
+        page.get_by_role("heading", name="Tubes", exact=True).wait_for()
         assert page.url.endswith("#/tubes")
 
 
@@ -537,7 +537,7 @@ def test_dashboard_can_be_used_with_the_keyboard(cluster, queue, open_page):
     page.get_by_role("heading", name="Overview").wait_for()
     page.keyboard.press("g")
     page.keyboard.press("t")
-    page.get_by_role("heading", name="Tubes").wait_for()
+    page.get_by_role("heading", name="Tubes", exact=True).wait_for()
     page.keyboard.press("/")
     page.keyboard.type("keys")
     wait_for_expression(page, """document.querySelectorAll("tbody th a").length === 1""")
@@ -551,6 +551,31 @@ def test_dashboard_can_be_used_with_the_keyboard(cluster, queue, open_page):
     page.get_by_role("heading", name="Keyboard shortcuts").wait_for()
     page.keyboard.press("Escape")
     page.locator("dialog").wait_for(state="detached")
+
+
+def test_shortcut_applies_to_the_view_that_the_previous_one_has_opened(cluster, open_page):
+    page = open_page(get_origin(cluster, 1))
+    page.get_by_role("heading", name="Overview").wait_for()
+    focused = page.evaluate(
+        """() => {
+            for (const key of "gt/") dispatchEvent(new KeyboardEvent("keydown", { key }));
+            return document.activeElement.type;
+        }"""
+    )
+    assert focused == "search"
+    page.go_back()
+    page.get_by_role("heading", name="Overview").wait_for()
+
+
+def test_input_keeps_the_focus_when_a_banner_disappears(cluster, open_page):
+    page = open_page(get_origin(cluster, 1), "#/tubes")
+    patch_summaries(page, "summary.queue.is_out_of_memory = !window.hasMemory")
+    banner = page.get_by_text("a node has reached its memory limit")
+    banner.wait_for()
+    page.get_by_label("Name contains").focus()
+    page.evaluate("window.hasMemory = true")
+    banner.wait_for(state="detached")
+    assert page.evaluate("document.activeElement.type") == "search"
 
 
 def test_job_is_opened_by_its_id(cluster, queue, open_page):

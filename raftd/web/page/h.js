@@ -33,6 +33,9 @@ export function render(parent, descriptions) {
 
 function patchChildren(parent, before, next) {
   const old = new Map(before.map((description, index) => [name(description, index), description]));
+  // Remove elements first. Otherwise, those after them would be moved, and would lose the focus.
+  const kept = new Set(next.map(name));
+  for (const [key, { node }] of old) if (!kept.has(key)) node.remove();
   let at = parent.firstChild;
   next.forEach((description, index) => {
     const known = old.get(name(description, index));
@@ -45,7 +48,6 @@ function patchChildren(parent, before, next) {
     if (description.node === at) at = at.nextSibling;
     else parent.insertBefore(description.node, at);
   });
-  for (const description of old.values()) description.node.remove();
 }
 
 // Descriptions with the same name refer to the same element.

@@ -270,6 +270,13 @@ function focusInput(event, selector) {
   document.querySelector(selector)?.focus();
 }
 
+// The browser can deliver the next key before the event "hashchange", so do not wait for that.
+function openTab(name) {
+  if (location.hash !== `#/${name}`) history.pushState(null, "", `#/${name}`);
+  show();
+  drawIfScheduled();
+}
+
 const isTyping = (event) => event.target.closest?.("input, textarea, select");
 
 function keyPressed(event) {
@@ -277,7 +284,7 @@ function keyPressed(event) {
   const wasAfterG = isAfterG;
   isAfterG = event.key === "g";
   const tab = wasAfterG && TABS.find(([, , key]) => key === event.key);
-  if (tab) location.hash = `#/${tab[0]}`;
+  if (tab) openTab(tab[0]);
   else if (event.key === "?") help();
   else if (event.key === "n") document.getElementById("page-next")?.click();
   else if (event.key === "p") document.getElementById("page-before")?.click();
