@@ -198,14 +198,9 @@ def test_revoked_task_does_not_run_on_a_later_worker(celery, queue):
     """The new worker learns from the running worker that the task is revoked."""
     revoked = celery.tasks.record.apply_async(["revoked"], countdown=600, queue="later")
     celery.tasks.app.control.revoke(revoked.id, reply=True, limit=1, timeout=WAIT_S)
-    for number in range(5):  # on a busy machine, the reply can miss the timeout of mingle
-        worker = celery.start_worker(f"later-{number}", "--queues=later", "--pool=solo")
-        inspect = celery.tasks.app.control.inspect([f"later-{number}@test"], timeout=WAIT_S)
-        if revoked.id in inspect.revoked()[f"later-{number}@test"]:
-            break
-        kill(worker)
-    else:
-        pytest.fail("no new worker knows the revoked task")
+    worker = celery.start_worker("later", "--queues=later", "--pool=solo")
+    inspect = celery.tasks.app.control.inspect(["later@test"], timeout=WAIT_S)
+    assert revoked.id in inspect.revoked()["later@test"]
     queue.kick("later", 1, "delayed")
     wait_for(lambda: queue.stats("later").deletes, WAIT_S)
     kill(worker)

@@ -122,27 +122,21 @@ def count_fsyncs(cluster: ProcessCluster, node: int) -> int:
 
 
 @pytest.mark.load
-def test_leader_commits_many_puts_with_one_fsync(tmp_path, capsys):
+def test_each_node_stores_many_puts_with_one_fsync(tmp_path, capsys):
     with ProcessCluster(tmp_path, 3) as cluster:
-        for _ in range(3):
-            leader = cluster.leader()
-            puts, fsyncs = count_puts_and_fsyncs(cluster, leader)
-            if cluster.leader() == leader:
-                break  # otherwise leadership changed during the measurement
-        else:
-            raise AssertionError("leadership changed in each of three measurements")
+        cluster.leader()
+        puts, fsyncs = count_puts_and_fsyncs(cluster)
     with capsys.disabled():
         print(
-            f"\n  64 closed-loop connections on three nodes: {puts} puts, {fsyncs} fsyncs of the "
-            f"leader, {puts / fsyncs:.1f} puts each"
+            f"\n  64 closed-loop connections on three nodes: {puts} puts, up to {fsyncs} fsyncs of "
+            f"a node, {puts / fsyncs:.1f} puts each"
         )
     assert puts / fsyncs >= 4
 
 
-def count_puts_and_fsyncs(cluster: ProcessCluster, leader: int) -> tuple[int, int]:
-    """Put jobs with 64 clients for four seconds. Return the number of puts and of fsyncs of the
-    leader."""
-    before = count_fsyncs(cluster, leader)
+def count_puts_and_fsyncs(cluster: ProcessCluster) -> tuple[int, int]:
+    """Put jobs with 64 clients for four seconds. Return their number, and a node's most fsyncs."""
+    before = {node: count_fsyncs(cluster, node) for node in cluster.nodes}
     stop = threading.Event()
     counts = []
 
@@ -163,7 +157,7 @@ def count_puts_and_fsyncs(cluster: ProcessCluster, leader: int) -> tuple[int, in
     for thread in threads:
         thread.join(timeout=30)
     assert len(counts) == 64
-    return sum(counts), count_fsyncs(cluster, leader) - before
+    return sum(counts), max(count_fsyncs(cluster, node) - before[node] for node in before)
 
 
 def test_without_a_quorum_puts_wait_and_stats_work(tmp_path):
@@ -222,16 +216,13 @@ def stop_in_each_state(cluster: ProcessCluster) -> tuple[int, list[float]]:
     return last, times
 
 
+@pytest.mark.load
 def test_sigterm_stops_a_node_within_two_seconds_in_any_state(tmp_path):
     with ProcessCluster(tmp_path, 3) as cluster:
-        for _ in range(3):  # a busy machine delays some
-            last, times = stop_in_each_state(cluster)
-            for node in cluster.nodes:
-                cluster.start(node)
-            if max(times) < 2:
-                break
-        else:
-            pytest.fail(f"the last stops took {times} s")
+        last, times = stop_in_each_state(cluster)
+        assert max(times) < 2
+        for node in cluster.nodes:
+            cluster.start(node)
         cluster.leader()
         assert isinstance(cluster.client(last), LineClient)
         # stats show the entries that this node has applied

@@ -1,7 +1,7 @@
 """The greenstalk client library, with one node and with three nodes.
 
 Programs that use it rely on beanstalkd's timing: a one-second timer must fire at most 50 ms late,
-and never early. A busy machine can cause delays, so each measurement has up to three attempts.
+and never early.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from statistics import median
 
 import greenstalk
 import pytest
@@ -17,7 +19,9 @@ from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import ProcessCluster
 
 LATE_S = 0.05
-ATTEMPTS = 3
+#: Number of measurements of each timer, and the seconds between their starts.
+SAMPLES = 5
+STAGGER_S = 0.23
 
 
 @pytest.fixture(params=[1, 3], ids=["one node", "three nodes"], scope="module")
@@ -49,25 +53,6 @@ def connect(cluster) -> Iterator[Callable[[], greenstalk.Client]]:
     yield connect
     for client in clients:
         client.close()
-
-
-def assert_duration(
-    seconds: float, prepare: Callable[[], object], act: Callable[[object], object]
-) -> None:
-    """Assert that `act` takes this long, with the result of `prepare` as its argument."""
-    for _ in range(ATTEMPTS):
-        earliest_s = time.monotonic()  # a timer can start during the preparation
-        prepared = prepare()
-        started_s = time.monotonic()
-        act(prepared)
-        took_s = time.monotonic() - started_s
-        total_s = time.monotonic() - earliest_s
-        assert total_s >= seconds - 0.002, f"{total_s:.3f} s instead of {seconds:g}: too early"
-        if took_s <= seconds + LATE_S:
-            return
-    raise AssertionError(
-        f"{took_s:.3f} s instead of {seconds:g}: too late in each of {ATTEMPTS} attempts"
-    )
 
 
 def assert_raises(
@@ -187,30 +172,6 @@ def test_statistics_of_jobs_tubes_and_server(connect):
 # -- time --------------------------------------------------------------------------------------
 
 
-def test_reserve_timeout_expires_on_time(connect):
-    worker = connect()
-    assert_duration(
-        1,
-        lambda: None,
-        lambda _: assert_raises(greenstalk.TimedOutError, worker.reserve, timeout=1),
-    )
-    assert_duration(
-        0,
-        lambda: None,
-        lambda _: assert_raises(greenstalk.TimedOutError, worker.reserve, timeout=0),
-    )
-
-
-def test_delay_expires_on_time(connect):
-    producer, worker = connect(), connect()
-
-    def put_and_reserve(_: object) -> None:
-        producer.put("x", delay=1)
-        worker.delete(worker.reserve())
-
-    assert_duration(1, lambda: None, put_and_reserve)
-
-
 def test_delayed_job_can_be_reserved_50_ms_after_its_delay(connect):
     producer, worker = connect(), connect()
     producer.put("x", delay=1)
@@ -220,42 +181,83 @@ def test_delayed_job_can_be_reserved_50_ms_after_its_delay(connect):
     assert worker.reserve(timeout=0).body == "x"
 
 
-def test_waiting_reserve_gets_a_job_released_with_a_delay(connect):
-    producer, worker = connect(), connect()
+# Each of these functions prepares a tube, and returns an action with its duration in seconds.
 
-    def put_and_reserve_job() -> greenstalk.Job:
-        producer.put("x")
-        return worker.reserve(timeout=5)
 
-    def release_and_wait(job: greenstalk.Job) -> None:
+def prepare_timeout(producer, worker):
+    return 1, lambda: assert_raises(greenstalk.TimedOutError, worker.reserve, timeout=1)
+
+
+def prepare_poll(producer, worker):
+    return 0, lambda: assert_raises(greenstalk.TimedOutError, worker.reserve, timeout=0)
+
+
+def prepare_delay(producer, worker):
+    def put_and_reserve():
+        producer.put("x", delay=1)
+        worker.delete(worker.reserve())
+
+    return 1, put_and_reserve
+
+
+def prepare_release(producer, worker):
+    producer.put("x")
+    job = worker.reserve(timeout=5)
+
+    def release_and_wait():
         worker.release(job, delay=2)
         assert_raises(greenstalk.TimedOutError, worker.reserve, timeout=1)
         worker.delete(worker.reserve(timeout=1))
 
-    assert_duration(2, put_and_reserve_job, release_and_wait)
+    return 2, release_and_wait
 
 
-def test_deadline_soon_comes_one_second_early_and_touch_extends_the_deadline(connect):
-    producer, worker = connect(), connect()
+def prepare_deadline(producer, worker):
+    """`DEADLINE_SOON` comes one second early, and a touch extends the deadline."""
+    producer.put("x", ttr=2)
+    job = worker.reserve(timeout=5)
 
-    def put_and_reserve_job() -> greenstalk.Job:
-        producer.put("x", ttr=2)
-        return worker.reserve(timeout=5)
-
-    def wait_touch_wait(job: greenstalk.Job) -> None:
+    def wait_touch_wait():
         assert_raises(greenstalk.DeadlineSoonError, worker.reserve)
         worker.touch(job)
         assert_raises(greenstalk.DeadlineSoonError, worker.reserve)
         worker.delete(job)
 
-    assert_duration(2, put_and_reserve_job, wait_touch_wait)
+    return 2, wait_touch_wait
 
 
-def test_tube_pause_ends_on_time(connect):
-    producer, worker = connect(), connect()
+def prepare_pause(producer, worker):
+    producer.put("x")
 
-    def pause_and_reserve(_: object) -> None:
+    def pause_and_reserve():
         producer.pause_tube(producer.using(), 1)
         worker.delete(worker.reserve())
 
-    assert_duration(1, lambda: producer.put("x"), pause_and_reserve)
+    return 1, pause_and_reserve
+
+
+def measure_lateness(prepare, producer, worker):
+    earliest_s = time.monotonic()  # a timer can start during the preparation
+    seconds, act = prepare(producer, worker)
+    started_s = time.monotonic()
+    act()
+    ended_s = time.monotonic()
+    assert ended_s - earliest_s >= seconds - 0.002, f"{prepare.__name__} is early"
+    return ended_s - started_s - seconds
+
+
+@pytest.mark.load
+def test_timers_are_never_early_and_their_median_is_on_time(connect):
+    timers = (prepare_timeout, prepare_poll, prepare_delay, prepare_release)
+    samples = {prepare: [] for prepare in (*timers, prepare_deadline, prepare_pause)}
+    with ThreadPoolExecutor(SAMPLES * len(samples)) as pool:
+        for _, prepare in itertools.product(range(SAMPLES), samples):
+            tube = next(tubes)
+            clients = [connect(use=tube, watch=tube) for _ in range(2)]
+            samples[prepare].append(pool.submit(measure_lateness, prepare, *clients))
+            time.sleep(STAGGER_S / len(samples))  # so that one slow fsync delays few samples
+    late_s = {
+        prepare.__name__: median(future.result() for future in futures)
+        for prepare, futures in samples.items()
+    }
+    assert max(late_s.values()) <= LATE_S, late_s
