@@ -51,7 +51,8 @@ def test_rejection_of_a_follow_up_names_the_remedy(queue, tube, monkeypatch):
     reject_operations(monkeypatch, lambda operation: r.OutOfMemory())
     with pytest.raises(TubeFull, match=REMEDY):
         job.delete(put=[Successor(tube, "")])
-    with pytest.raises(TubeFull, match=REMEDY), job_calls.mark_puts(as_follow_ups=True):
+    causes = f"{REMEDY}.*or the user may not work"
+    with pytest.raises(TubeFull, match=causes), job_calls.mark_puts(as_follow_ups=True):
         queue.put(tube, "")
     with pytest.raises(TubeFull, match=r"low on memory or disk space$"):
         queue.put(tube, "")

@@ -260,7 +260,8 @@ class Shop(ExitStack):
         self.ledger.add(self._records.read())
         yield from self.ledger.find_problems()
         for path in sorted(self.directory.glob("*.log")):
-            yield from check_log(path.name, path.read_text(errors="replace"))
+            text = path.read_text(errors="replace")
+            yield from check_log(path.name, text, was_revoked=bool(self.ledger.revocations))
 
 
 def _kill_group(process):

@@ -4,7 +4,8 @@
 2. A step runs again only if it failed, its worker was killed or its reservation has ended, or if
    the step that publishes it has run again.
 3. The steps of an ordered order run in sequence, and a cancelled step does not run.
-4. Nothing is retried in a tight loop, and no log has a traceback.
+4. Nothing is retried in a tight loop, and no log has a traceback. There is one exception: a worker
+   that may not work has no allowance at the limits, and the frameworks log its rejected puts.
 """
 
 from __future__ import annotations
@@ -23,6 +24,11 @@ MAX_EQUAL_LINES_PER_S = 20
 NOTICE_S = 30
 #: The steps of the frameworks' workflows that another step publishes, separately from its own end.
 PUBLISHERS = {"2": "1"}
+_FRAMES = r"Traceback \(most recent call last\):\n(?:  .*\n)+"
+#: The traceback of a task's rejected put, with those of the errors that wrap it.
+_REJECTED_PUT = re.compile(
+    rf"{_FRAMES}\S+TubeFull: .*may not work\n(?:\nThe above exception .*\n\n{_FRAMES}.*\n)*"
+)
 
 
 @dataclass
@@ -51,8 +57,9 @@ class Ledger:
         self.rejections_s = defaultdict(list)
         #: Whether results may be missing, as they may after the memory limit was reached.
         self.allows_gone_results = False
+        #: The start and the end of each period in which the workers may not work.
+        self.revocations = []
         self._kills_s = defaultdict(list)
-        self._revocations = []
 
     def add(self, records):
         for record in records:
@@ -65,7 +72,7 @@ class Ledger:
             elif event == "killed":
                 self._kills_s[subject].append(time_s)
             elif event == "revoked":
-                self._revocations.append((record["since_s"], time_s))
+                self.revocations.append((record["since_s"], time_s))
             else:
                 self._add_to_order(event, subject, record)
         self.open_orders = {name for name in self.open_orders if self._find_missing(name)}
@@ -137,12 +144,14 @@ class Ledger:
         return (
             any(start_s <= cause_s <= end_s for cause_s in causes_s)
             or any(start_s <= lost_s <= end_s + NOTICE_S for lost_s in step.lost_s)
-            or any(start_s <= to_s and from_s <= end_s for from_s, to_s in self._revocations)
+            or any(start_s <= to_s and from_s <= end_s for from_s, to_s in self.revocations)
         )
 
 
-def check_log(name, text):
+def check_log(name, text, was_revoked=False):
     """Yield the violations of the rules in the log of a node or program."""
+    if was_revoked:
+        text = _REJECTED_PUT.sub("", text)
     if count := text.count("Traceback (most recent call last)"):
         yield f"traceback: {name} has {count}"
     # Lines are equal if they differ only in the fraction of the second.

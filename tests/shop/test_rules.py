@@ -88,6 +88,16 @@ def test_logs_are_judged():
     assert judge_log(["Traceback (most recent call last):"]) == ["traceback"]
 
 
+def test_only_a_revocation_excuses_the_traceback_of_a_rejected_put():
+    frames = "Traceback (most recent call last):\n  File x\n    put()\n"
+    rejected = f"{frames}errors.TubeFull: low on memory, or the user may not work\n"
+    wrapped = f"{rejected}\nThe above exception was the cause:\n\n{frames}SendTaskError\n"
+    assert list(check_log("log", wrapped)) == ["traceback: log has 2"]
+    assert list(check_log("log", wrapped, was_revoked=True)) == []
+    other = f"{frames}KeyError\n{rejected}{frames}errors.TubeFull: the tube is full\n"
+    assert list(check_log("log", other, was_revoked=True)) == ["traceback: log has 2"]
+
+
 def test_reader_waits_for_the_end_of_a_line(tmp_path):
     reader = RecordReader(tmp_path)
     record("killed", "w", tmp_path)

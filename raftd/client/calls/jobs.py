@@ -152,7 +152,7 @@ def _reject_put(put: operations.Put, reply: object) -> None:
                 causes.append(f"tube {name} does not exist")
             raise NotFound(f"{', or '.join(causes)}; no job was put")
         case r.OutOfMemory() if put.is_follow_up:
-            raise TubeFull(f"cannot put jobs: {ALLOWANCE_USED_UP}")
+            raise TubeFull(f"cannot put jobs: {ALLOWANCE_USED_UP}, or the user may not work")
         case r.OutOfMemory():
             raise TubeFull("cannot put jobs: the cluster is low on memory or disk space")
         case r.TubeFull():
