@@ -17,8 +17,10 @@ from raftd.client import Client, RaftdError
 from raftd.client.admin_connection import AdminConnection
 from raftd.errors import LocalError
 from raftd.pki.authority import new_client, save
+from raftd.schema.replies import AccessChanged
+from raftd.schema.users import AddGrant, AddUser, Grant, Quota, Right, SetQuota
 from raftd.testing.local_cluster import LocalNode, wait_for
-from raftd.wire.client import MembersRequest
+from raftd.wire.client import ChangeAccessRequest, MembersRequest
 from tests.paths import ROOT
 from tests.processes.secure import CLUSTER, SecureCluster
 from tests.shop import handlers
@@ -80,9 +82,12 @@ class ShopCluster(SecureCluster):
     def stop(self, node):
         self.running.pop(node).stop()
 
-    def count_voters(self):
+    def request(self, request):
         with AdminConnection(self.address(1, "client"), TIMEOUT_S, self.secured) as connection:
-            return len(connection.send_request(MembersRequest(1)).reply.configuration.voters)
+            return connection.send_request(request).reply
+
+    def count_voters(self):
+        return len(self.request(MembersRequest(1)).configuration.voters)
 
     def run_command(self, *arguments, node=None, statuses=(0,)):
         """Run `raftd` as the operator, with the configuration file or the URL of a node."""
@@ -138,11 +143,11 @@ class Shop(ExitStack):
             (self.directory / "data" / str(node)).symlink_to(disk / "data")
         self.enter_context(cluster).wait_for_followers()
         cluster.run_command("init", "tester")
+        changes = []
         for user, rights in USERS.items():
-            cluster.run_command("user", "add", user)
-            cluster.run_command("user", "quota", user, "--jobs", QUOTA)
-            for right in rights:
-                cluster.run_command("grant", user, right, "*")
+            changes += [AddUser(user), SetQuota(user, Quota(QUOTA))]
+            changes += [AddGrant(user, Grant(Right(right), "*")) for right in rights]
+        assert cluster.request(ChangeAccessRequest(1, changes)) == AccessChanged()
         #: The client of the operator.
         self.queue = self.enter_context(Client(cluster.url(), timeout=30))
         self.queue.set_policies(POLICIES)
