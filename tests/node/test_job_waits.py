@@ -31,3 +31,19 @@ def test_a_wait_ends_when_a_snapshot_includes_the_end_of_its_job():
     assert cluster.run(10_000, lambda: bool(outcomes))
     assert node.machine is not before
     assert outcomes == [Waited("removed", "default")]
+
+
+def test_a_wait_can_be_cancelled_after_it_has_timed_out_on_a_stopped_node():
+    cluster = SimCluster(1, limits=SMALL)
+    cluster.start()
+    assert cluster.run(5_000, lambda: cluster[1].machine.level > 0)
+    put(cluster, 1, 1)
+    node = cluster[1]
+    channel = node.open_session(lambda: None)
+    node.job_waits.wait(channel, 1, 100, lambda: ["default"], lambda *done: None)
+    node.wake()
+    assert cluster.run(50, lambda: 1 in node.job_waits.by_job)
+    node.stop(lambda: None)
+    cluster.run(200)
+    node.job_waits.cancel(channel)
+    assert not node.job_waits.by_job

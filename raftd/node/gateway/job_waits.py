@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from raftd.jobs.budget import LINE_STEPS, RESULT_BYTES_PER_STEP
@@ -131,12 +132,8 @@ class JobWaits:
             self._skip_events()
         self.by_job.setdefault(wait.job, {})[wait] = None
         delay_s = min(timeout_ms, MAX_WAIT_MS) / 1000
-        wait.timer = self._call_later(delay_s, self._timed_out, wait)
+        wait.timer = self._call_later(delay_s, partial(self._check, wait, is_final=True))
         self._check(wait)  # the result of the read can have been held back
-
-    def _timed_out(self, wait: _JobWait) -> None:
-        wait.timer = None
-        self._check(wait, is_final=True)
 
     def _check(self, wait: _JobWait, is_final: bool = False) -> None:
         machine = self._node.machine
@@ -152,9 +149,9 @@ class JobWaits:
 
     def _unregister(self, wait: _JobWait) -> None:
         """Stop checking the job of `wait`."""
-        if wait.timer is not None:
+        if wait.timer is not None and wait.timer.active():
             wait.timer.cancel()
-            wait.timer = None
+        wait.timer = None
         waits = self.by_job.get(wait.job, {})
         waits.pop(wait, None)
         if not waits:

@@ -31,6 +31,8 @@ class ScheduledCall:
         return self.function is not None
 
     def cancel(self) -> None:
+        """Like Twisted, raise an error if the call has run or been cancelled."""
+        assert self.active(), "the call is no longer scheduled"
         self.function, self.args = None, ()
 
     def run(self) -> None:
