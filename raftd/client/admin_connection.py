@@ -56,6 +56,7 @@ class AdminConnection:
 
         By default, the credentials are taken from $RAFTD_URL or $RAFTD_TOKEN.
         """
+        self.address = address
         self._timeout_s = timeout_s
         self._decoder = FrameDecoder()
         hello_timeout_s = min(timeout_s, _HELLO_TIMEOUT_S)

@@ -209,8 +209,14 @@ def backup_and_restore(shop, random):
     shop.stop(*WORKERS)
     shop.run_for(1)
     shop.close_storefront()
-    cluster.run_command("backup", backup, statuses=(0, 3))
-    cluster.close()
+    leader, disks = cluster.leader(), map(cluster.find_disk, cluster.nodes)
+    if all(shutil.disk_usage(disk).total < DISK_BYTES for disk in disks):  # none serves a backup
+        cluster.close()
+        data = cluster.find_disk(leader) / "data"
+        cluster.run_command("backup", backup, "--directory", data, "--drop-damaged-jobs")
+    else:
+        cluster.run_command("backup", backup, statuses=(0, 3))
+        cluster.close()
     for node in cluster.nodes:
         for path in cluster.find_disk(node).glob("data/*"):
             shutil.rmtree(path) if path.is_dir() else path.unlink()

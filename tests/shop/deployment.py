@@ -92,6 +92,8 @@ class ShopCluster(SecureCluster):
     def run_command(self, *arguments, node=None, statuses=(0,)):
         """Run `raftd` as the operator, with the configuration file or the URL of a node."""
         target = ("--url", self.url(node)) if node else ("--config", self.find_config(1))
+        if "--directory" in arguments:
+            target = ()
         result = subprocess.run(
             [sys.executable, "-m", "raftd", *map(str, arguments), *target],
             cwd=self.directory,

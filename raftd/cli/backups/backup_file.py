@@ -37,6 +37,7 @@ from raftd.cli.support.cluster_options import ClusterClient, check_node_is_stopp
 from raftd.cli.support.directory_options import list_nodes
 from raftd.cli.support.output import Progress
 from raftd.cli.support.values import check_does_not_exist, write_secret
+from raftd.common.addresses import format_address
 from raftd.errors import CommandRefused, CorruptionError
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import Loader
@@ -77,7 +78,7 @@ def back_up(
     check_does_not_exist(path)
     space = BackupSpace(cluster, os.path.dirname(os.path.abspath(path)), rotates, warn)
     space.release_reserve()
-    served = ServedBackup(cluster)
+    served = _request_backup(cluster, warn)
     size_bytes = served.size(SERVED_PATH)
     # The node counts a backup as sent once its last chunk has been read.
     is_large = size_bytes > _COPY_BYTES
@@ -98,6 +99,18 @@ def back_up(
         damaged = damage.numbers
     warn("the node has damaged body files; reading the affected jobs from the cluster")
     return _back_up_again(served, damaged, path, progress, warn, passphrase)
+
+
+def _request_backup(cluster: ClusterClient, warn: Callable[[str], None]) -> ServedBackup:
+    """Return the backup of the first node that can write one."""
+    while True:
+        try:
+            return ServedBackup(cluster)
+        except CommandRefused as refusal:
+            address = format_address(*cluster.connection.address)
+            if not cluster.use_next_node():
+                raise
+            warn(f"using another node than {address}: {refusal}")
 
 
 def _back_up_again(

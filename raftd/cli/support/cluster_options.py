@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 import click
 
 from raftd.cli.support.values import Callback, Decorator, Number, parse_endpoint
-from raftd.client.admin_connection import AdminConnection, connect_to_any
+from raftd.client.admin_connection import AdminConnection, NodeUnreachable, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.client.url import DEFAULT_PORT, HostPort, parse_addresses, url_or_default
@@ -98,6 +98,16 @@ class ClusterClient(ExitStack):
     def connection(self) -> AdminConnection:
         """The connection for administrative requests, which are never retried."""
         return self.enter_context(self.connect())
+
+    def use_next_node(self) -> bool:
+        """Move `connection` to the next reachable node of the URL. Return whether there is one."""
+        addresses = list(dict.fromkeys(self.addresses))
+        later = addresses[addresses.index(self.connection.address) + 1 :]
+        with suppress(NodeUnreachable):
+            connection = connect_to_any(later, self.timeout_s, self.tls, self.find_credentials())
+            self.connection = self.enter_context(connection)
+            return True
+        return False
 
     @cached_property
     def client(self) -> Client:

@@ -405,7 +405,11 @@ class Compaction:
         The entry must have been applied.
         """
         if self._space.is_low:
-            done(None, "disk space is low on this node: use another node, or free up space")
+            done(
+                None,
+                "disk space is low on this node: free up space, use another node, or stop one and "
+                "run `raftd backup --directory`",
+            )
         else:
             self._backups.request(index, self._snapshots.newest, done, self._raft.tick_count)
 

@@ -131,9 +131,9 @@ def test_low_disk_space_prevents_backups():
     cluster.disks[2].limit_free_space(100_000)
     cluster.run(1_000)
     asked = Asked(cluster, 2)
-    assert asked.answers == [
-        (None, "disk space is low on this node: use another node, or free up space")
-    ]
+    ((snapshot, problem),) = asked.answers
+    assert snapshot is None
+    assert problem.startswith("disk space is low on this node")
 
 
 def test_unread_backups_expire_and_low_disk_space_removes_them():

@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+import yaml
 from click.testing import CliRunner
 
 from raftd.cli.main import main
@@ -130,3 +131,25 @@ def test_backups_use_a_file_system_without_a_node_completely(tmp_path, disk):
         for _ in range(18):
             backups = node.rotate()
         assert get_free_bytes(disk) < 2 * backups[-1].stat().st_size
+
+
+def test_backup_comes_from_another_node_if_the_first_is_low_on_space(tmp_path):
+    with ProcessCluster(tmp_path, 3) as cluster:
+        cluster.leader()
+        cluster.kill(1)
+        settings = yaml.safe_load(cluster.config.read_text()) | {"min_free_disk_bytes": 1 << 60}
+        cluster.config.write_text(yaml.safe_dump(settings))
+        cluster.start(1)
+        wait_for(lambda: "disk space is low" in cluster.log(1), description="the warning")
+
+        def back_up(*nodes):
+            hosts = ",".join("{}:{}".format(*cluster.address(node, "client")) for node in nodes)
+            arguments = ["backup", str(tmp_path / "backup"), "--url", f"raftd://{hosts}"]
+            return CliRunner().invoke(main, arguments)
+
+        result = back_up(1)
+        assert result.exit_code == 1
+        assert "raftd backup --directory" in result.output
+        result = back_up(1, 2, 3)
+        assert result.exit_code == 0, result.output
+        assert "disk space is low" in result.output
