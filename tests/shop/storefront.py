@@ -7,6 +7,7 @@ has the seconds between the orders of a counter, or nothing while the shop is cl
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import random
 import threading
@@ -28,6 +29,9 @@ from tests.shop.records import record
 WAIT_S = 0.2
 #: Seconds that a counter pauses after a failure.
 FAILURE_PAUSE_S = 0.3
+#: Seconds between full garbage collections. At this pace, Python would keep the reference cycles
+#: of Celery's results for hours, which looks like a leak.
+COLLECTION_S = 30
 FILE_BYTES = 20_000
 #: The outcome of an order whose result the cluster no longer has, and says so.
 GONE = "gone"
@@ -276,4 +280,6 @@ def main():
 if __name__ == "__main__":
     main()
     with suppress(KeyboardInterrupt):
-        threading.Event().wait()  # executors accept no work once the main thread has ended
+        while True:  # executors accept no work once the main thread has ended
+            time.sleep(COLLECTION_S)
+            gc.collect()
