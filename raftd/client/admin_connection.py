@@ -26,6 +26,10 @@ class NodeUnreachable(NoReply):
     """The node is not reachable. No request was sent."""
 
 
+class NodeNotListening(NodeUnreachable):
+    """No process is listening on the node's port."""
+
+
 class LoginFailed(NoReply):
     """Authentication failed. No request was sent."""
 
@@ -64,7 +68,9 @@ class AdminConnection:
             values = (credentials or parse_credentials(url_or_default(None))).read()
             self._socket = open_connection(address, hello_timeout_s, tls)
         except (OSError, ValueError) as error:
-            raise NodeUnreachable(describe_connection_error(error)) from None
+            is_refused = isinstance(error, ConnectionRefusedError)
+            kind = NodeNotListening if is_refused else NodeUnreachable
+            raise kind(describe_connection_error(error)) from None
         hello = w.SessionHello("", b"", "", *values) if any(values) else w.ClientHello()
         try:
             self._send(w.encode_hello(hello))
@@ -134,12 +140,15 @@ def connect_to_any(
 ) -> AdminConnection:
     """Return a connection to the first reachable node. Raises NoReply."""
     reasons: list[str] = []
+    kind: type[NodeUnreachable] = NodeNotListening
     for address in addresses:
         try:
             return AdminConnection(address, timeout_s, tls, credentials)
         except NodeUnreachable as reason:
             reasons.append(f"{format_address(*address)}: {reason}")
-    raise NodeUnreachable("; ".join(reasons))
+            if not isinstance(reason, NodeNotListening):
+                kind = NodeUnreachable
+    raise kind("; ".join(reasons))
 
 
 def printable(text: str) -> str:

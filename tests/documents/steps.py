@@ -40,6 +40,11 @@ STEPS: dict[str, dict[str, Step]] = {
         "openssl": Step(replace={"-export": "-export -passout pass:secret"}),
     },
     "docs/deployment.md": {
+        "pip install": _INSTALL,
+        "raftd user add shop --role celery --out ~": Step(
+            after="""eval "$(grep 'export RAFTD_URL' $OUTPUT)"; save_files deployment"""
+        ),
+        "python -c": Step(after="stop_all; unset RAFTD_URL"),
         "$EDITOR": Step(
             before=r"""edit() { sed -i 's/ listen: 0.0.0.0,//; s|/var/lib/raftd|data|' "$1"; }
                 EDITOR=edit"""
@@ -52,7 +57,7 @@ STEPS: dict[str, dict[str, Step]] = {
             replace={"runuser -u raftd -- ": "", "/etc/raftd": "."},
             after="start_cluster raftd.yaml a",
         ),
-        "raftd init": Step(replace={"/etc/raftd": "."}),
+        "raftd init operator --config /etc": Step(replace={"/etc/raftd": "."}),
         "docker": _DOCKER,
         "raftd tls init --config conf/kubernetes": Step(before="cd ~/checkout"),
         "kubectl": _KUBERNETES,

@@ -25,7 +25,7 @@ APPLICATIONS = {
     "celery": (
         "celery -A store worker --concurrency 1 --task-events",
         """
-        from celery import Celery, chord
+        from celery import chord
         PRINTED
 
         @app.task(name="echo")
@@ -40,9 +40,6 @@ APPLICATIONS = {
     "dramatiq": (
         "dramatiq store --processes 1 --threads 1",
         """
-        import dramatiq
-        from dramatiq.results import Results
-        from raftd.dramatiq import RaftdBroker, RaftdResultBackend
         PRINTED
         echo = actor(lambda value: value, actor_name="echo", store_results=True)
 
@@ -53,7 +50,6 @@ APPLICATIONS = {
     "taskiq": (
         "taskiq worker store:broker --workers 1",
         """
-        from raftd.taskiq import RaftdBroker, RaftdResultBackend
         PRINTED
 
         @broker.task("echo")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 import click
@@ -17,23 +20,29 @@ from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.security.shared_options import out_option
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.values import check_does_not_exist
+from raftd.client.admin_connection import NodeNotListening
 from raftd.errors import CommandRefused
 from raftd.schema.users import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
 from raftd.wire.client import UsersFound, WhoAmIRequest
+
+_POLL_S = 0.2
 
 
 @click.command(short_help="Create the first administrator and enable authentication.")
 @click.argument("name")
 @out_option
-@admin_options()
+@admin_options(60.0)
 def init(name: str, out: str | None, cluster: ClusterClient) -> None:
     """Create the user NAME with all rights, enable authentication, and print a token.
 
-    Run this command on the same host as a running node. Afterwards, all clients must log in and are
-    limited to the rights granted to them. Authentication cannot be disabled later.
+    Run this command on the same host as a node. With --config, it waits for the nodes to start.
+    Afterwards, all clients must log in and are limited to the rights granted to them.
+    Authentication cannot be disabled later.
     """
     if out is not None:
         check_does_not_exist(out)
+    if cluster.config is not None:
+        _wait_for_start(cluster)
     if cluster.request(WhoAmIRequest(1), UsersFound).users:
         raise CommandRefused("the cluster already has users: to add another, run `raftd user add`")
     with issue_token(out) as digest:
@@ -43,12 +52,27 @@ def init(name: str, out: str | None, cluster: ClusterClient) -> None:
             f"User {name} has all rights. Authentication is now required for all clients.", err=True
         )
     if url := _find_url(cluster, name, out):
-        click.echo(f"To connect as {name}:\n    {format_export(url)}", err=True)
+        how = ", with a certificate instead of the token" if "certificate=" in url else ""
+        click.echo(f"To connect as {name}{how}:\n    {format_export(url)}", err=True)
     click.echo(
         "To add an application, run this where you keep ca.key, if the cluster uses TLS:\n"
         "    raftd user add NAME --role ROLE --out DIRECTORY",
         err=True,
     )
+
+
+def _wait_for_start(cluster: ClusterClient) -> None:
+    """Wait until a node is listening, or until the timeout has expired."""
+    deadline_s = time.monotonic() + cluster.timeout_s
+    for attempt in count():
+        with suppress(NodeNotListening):
+            cluster.connection = cluster.enter_context(cluster.connect())
+            return
+        if time.monotonic() >= deadline_s:
+            return
+        if attempt == 0:
+            click.echo("Waiting for the nodes to start.", err=True)
+        time.sleep(_POLL_S)  # a starting node gives no signal
 
 
 def _find_url(cluster: ClusterClient, name: str, token: str | None) -> str:

@@ -24,17 +24,27 @@ ROLES = {
 #: The settings of each framework. The user's name is the namespace of its results and exchanges.
 _SETTINGS = {
     "celery": """\
-app = Celery(broker=os.environ["RAFTD_URL"], backend=os.environ["RAFTD_URL"])
+import os
+from celery import Celery
+
+app = Celery("{user}", broker=os.environ["RAFTD_URL"], backend=os.environ["RAFTD_URL"])
 app.conf.task_default_queue = "{queue}"
 app.conf.result_backend_transport_options = {{"namespace": "{user}"}}
 app.conf.control_exchange = "{user}"
 app.conf.event_exchange = app.conf.event_queue_prefix = "{user}.events\"""",
     "dramatiq": """\
+import functools
+import dramatiq
+from dramatiq.results import Results
+from raftd.dramatiq import RaftdBroker, RaftdResultBackend
+
 broker = RaftdBroker()
 broker.add_middleware(Results(backend=RaftdResultBackend(namespace="{user}")))
 dramatiq.set_broker(broker)
 actor = functools.partial(dramatiq.actor, queue_name="{queue}")""",
     "taskiq": """\
+from raftd.taskiq import RaftdBroker, RaftdResultBackend
+
 broker = RaftdBroker(tube="{queue}")
 broker.with_result_backend(RaftdResultBackend(namespace="{user}"))""",
     "django": """\

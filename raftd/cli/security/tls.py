@@ -59,7 +59,7 @@ def init(config: str, directory: Path | None, days: int) -> None:
     Copy ca.pem, crl.pem, node-ID.pem and node-ID.key to each node. Do not keep ca.key on a node,
     because it can be used to impersonate any node.
     """
-    from raftd.config import load
+    from raftd.config import is_this_machine, load
     from raftd.pki.authority import (
         create_revocation_list,
         new_authority,
@@ -92,10 +92,17 @@ def init(config: str, directory: Path | None, days: int) -> None:
     nodes = ", ".join(map(str, loaded.nodes))
     click.echo(f"Created certificates for nodes {nodes} in {target}.")
     url = _find_url(loaded, target.absolute(), "operator")
+    option = f"--config {shlex.quote(config)}"
+    steps = "Start the nodes"
+    if not all(is_this_machine(node.host) for node in loaded.nodes.values()):
+        steps = (
+            "Copy the configuration, ca.pem, crl.pem, node-N.pem and node-N.key to node N, and "
+            "start the nodes"
+        )
     click.echo(
-        "Copy the configuration, ca.pem, crl.pem, node-N.pem and node-N.key to node N, and start "
-        f"the nodes. Then, on the host of a node:\n    raftd init operator --config "
-        f"{shlex.quote(config)}\nTo connect from here:\n    {format_export(url)}",
+        f"{steps}:\n    raftd serve {option} --node N\n"
+        f"Then, on the host of a node:\n    raftd init operator {option}\n"
+        f"To connect from here:\n    {format_export(url)}",
         err=True,
     )
     if loaded.tls is None:  # the settings come last, so that a script can append them

@@ -38,7 +38,8 @@ def handle_errors() -> Iterator[None]:
 def _describe(error: Exception) -> str:
     if isinstance(error, NodeUnreachable):
         return (
-            f"no node is reachable: {error}. Specify the client listeners with --url or $RAFTD_URL"
+            f"no node is reachable: {error}. Start the nodes, or specify their client listeners "
+            "with --url or $RAFTD_URL"
         )
     if isinstance(error, NoReply) and not isinstance(error, LoginFailed):
         return f"no reply: {error}"

@@ -545,8 +545,8 @@ def test_errors_have_one_line(raftd):
     message = get_error("put", "t", "x", "--url", f"raftd://127.0.0.1:{port}", "--timeout", "0.3")
     assert (
         message
-        == f"raftd: no node is reachable: 127.0.0.1:{port}: Connection refused. Specify the client "
-        "listeners with --url or $RAFTD_URL\n"
+        == f"raftd: no node is reachable: 127.0.0.1:{port}: Connection refused. Start the nodes, "
+        "or specify their client listeners with --url or $RAFTD_URL\n"
     )
 
 
