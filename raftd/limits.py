@@ -128,6 +128,9 @@ MAX_DELIVERED_BYTES = 1 << 20
 #: Maximum total size in bytes of the bodies in one put, which must fit in a frame and in a batch. A
 #: single job may exceed the limit.
 MAX_PUT_BYTES = 1 << 20
+#: Maximum size in bytes of a second successor beside such a job. An import stores its checkpoint
+#: with each job, however large the job is.
+MAX_COMPANION_BYTES = 64 << 10
 
 #: Maximum size in bytes of the copies that one put creates in additional tubes. The log stores each
 #: body once, but snapshots and deliveries contain every copy.

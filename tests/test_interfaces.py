@@ -55,6 +55,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "open_ms": ("put:open_s", "parent open:close_within"),
         "is_follow_up": (Absent("HTTP workers put successors with the delete"), _AUTOMATIC),
         "is_pinned": (_FRAMEWORKS, _FRAMEWORKS),
+        "is_buried": (Absent("only `raftd import` puts buried jobs"), _AUTOMATIC),
     },
     o.NewJob: {
         "pri": ("put:priority", "put:priority"),

@@ -192,10 +192,12 @@ def insert(
 
 
 def _has_options(tube: Tube, put: Put | None) -> bool:
-    """Return whether `place` stores more for a new job than the job itself."""
+    """Return whether `place` does more for a new job than to make it ready."""
     if tube.policy is not None and tube.policy.ttl_ms:
         return True
-    return put is not None and any((put.ttl_ms, put.unique, put.group, put.parent, put.open_ms))
+    return put is not None and any(
+        (put.ttl_ms, put.unique, put.group, put.parent, put.open_ms, put.is_buried)
+    )
 
 
 def _place_in_bulk(
@@ -240,6 +242,10 @@ def place(
         queue.tracking.set_details(job.id, details)
     if put is not None:
         _apply_options(queue, job, put)
+        if put.is_buried:
+            groups.job_put_buried(queue, job)
+            make_buried(queue, job, event, session)
+            return
     delay_ms, policy = job.activity.delay_ms, job.tube.policy
     if is_waiting:
         make_delayed(queue, job, WAITING_MS + delay_ms, event, session)

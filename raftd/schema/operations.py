@@ -90,6 +90,8 @@ class Put(_Operation, frozen=True, tag=1):
     further allowance when memory or disk space is low. If it is None, a put counts as a follow-up
     while its session has a reservation. `is_pinned` indicates whether a framework's value is
     exempt from eviction (`tube_purposes.py`).
+
+    With `is_buried`, the jobs are created buried, so that no worker can reserve them.
     """
 
     tube: str
@@ -109,6 +111,7 @@ class Put(_Operation, frozen=True, tag=1):
     open_ms: Annotated[int, Since(8)] = 0
     is_follow_up: Annotated[bool | None, Since(9, is_optional=True)] = None
     is_pinned: Annotated[bool | None, Since(9, is_optional=True)] = None
+    is_buried: Annotated[bool, Since(9)] = False
 
     @property
     def tubes(self) -> tuple[str, ...]:
@@ -211,7 +214,7 @@ class DeleteAndPut(_Operation, frozen=True, tag=28):
     """Delete a reserved job and put its successors, or do neither.
 
     The reply is that of a put, or `UnchangedJobs` if the reservation has ended. The puts cannot
-    have a key, copies or children.
+    have a key, copies or children. They are follow-ups, unless `is_follow_up` of a put is false.
     """
 
     since = 8

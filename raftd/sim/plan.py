@@ -412,6 +412,8 @@ def plan(options: SimOptions) -> list[Event]:
         flows = Random(f"workflows {options.seed}")
         for _ in range(flows.choice((0, OPERATIONS // 4, OPERATIONS // 4))):
             events.append(Event(flows.randrange(FAULT_MS), "session workflow", numbers(flows)))
+        for _ in range(OPERATIONS // 8 if flows.random() < 0.15 else 0):
+            events.append(Event(flows.randrange(FAULT_MS), "session import", numbers(flows)))
     for kind in options.faults:
         if kind in separate:
             events += occurrences(kind, Random(f"{kind} {options.seed}"))

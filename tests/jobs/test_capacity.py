@@ -91,6 +91,14 @@ class Tenants(Secured):
 # -- one cost -------------------------------------------------------------------------------------
 
 
+def test_successors_that_are_not_follow_ups_leave_the_allowance_to_running_tasks():
+    queue = Tenants()
+    queue.fill()
+    job, put = queue.reserve(), o.Put("other", [JOB] * 10, is_follow_up=False)
+    assert queue.perform(o.DeleteAndPut(job, [put])) == r.OutOfMemory()
+    assert type(queue.perform(o.DeleteAndPut(job, [o.Put("other", put.jobs)]))) is r.InsertedMany
+
+
 def test_successors_with_headers_stop_at_the_allowance():
     queue = Tenants()
     step = [o.Put("other", [JOB], headers=HEADERS)]

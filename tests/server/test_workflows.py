@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from raftd.limits import MAX_HEADERS_LENGTH
@@ -94,6 +95,20 @@ def test_a_step_is_applied_once_despite_a_failover():
     listeners.cluster.crash(leader)
     assert [reply for _, reply in client.wait(3_000)] == [r.InsertedMany(2, 1, False)]
     assert list(listeners.cluster[leader % 3 + 1].machine.jobs) == [2]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"jobs": [o.NewJob(0, 1, 60_000, b"")]},
+        {"unique": o.Unique("key")},
+        {"parent": 1},
+        {"open_ms": 1},
+    ],
+)
+def test_a_buried_job_cannot_wait_or_be_unique(options):
+    ((_, reply),) = connect().submit(replace(put(b"x"), is_buried=True, **options))
+    assert "a buried job cannot have" in reply.text
 
 
 def test_the_headers_of_successors_count_toward_the_size_of_a_step():

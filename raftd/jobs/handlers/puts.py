@@ -235,10 +235,10 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
         cost.add_put(queue, put, (put.tube,))
     cost.add_result(queue, job, step.result)
     cost.remove_job(queue, job)
-    # Below feature level 9, only a step that is no larger than its job passes a limit.
-    is_started = queue.level >= VERSION_0_4_LEVEL or (
-        cost.jobs <= 1 and cost.body_bytes <= len(job.body)
-    )
+    if queue.level >= VERSION_0_4_LEVEL:
+        is_started = all(put.is_follow_up is not False for put in step.puts)
+    else:  # only a step that is no larger than its job passes a limit
+        is_started = cost.jobs <= 1 and cost.body_bytes <= len(job.body)
     if rejection := admission.admit(queue, admission.find_payer(queue, session), cost, is_started):
         return rejection
     first_id = queue.last_id + 1

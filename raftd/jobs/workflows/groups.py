@@ -233,6 +233,13 @@ def reservation_ended(queue: Queue, job: Job) -> None:
         _refresh(queue, job.tube, member.group)
 
 
+def job_put_buried(queue: Queue, job: Job) -> None:
+    """Add a new job to the line before it is buried, so that it holds its group if it is first."""
+    member = queue.workflows.members.get(job.id)
+    if member is not None:
+        _enter_line(queue, job, member)
+
+
 def job_stopped(queue: Queue, job: Job) -> None:
     """Take a job that dies or is buried out of the line. If it was first, it may hold its group."""
     member = queue.workflows.members.get(job.id)

@@ -8,6 +8,7 @@ from raftd.jobs.containers.text_size import header_bytes
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.policies.defaults import apply_defaults
 from raftd.limits import (
+    MAX_COMPANION_BYTES,
     MAX_DELIVERED_BYTES,
     MAX_OLD_RESULT_BYTES,
     MAX_PUT_BYTES,
@@ -46,6 +47,8 @@ def find_rejection(
         sizes = [len(job.body) for put in operation.puts for job in put.jobs]
         # Unlike the jobs of a put, successors have separate headers.
         other_bytes = sum(len(put.group) + header_bytes(put.headers) for put in operation.puts)
+        if len(sizes) == 2 and min(sizes) <= MAX_COMPANION_BYTES:
+            sizes = [max(sizes)]
     elif isinstance(operation, operations.SetSchedule) and operation.plan is not None:
         sizes = [len(operation.plan.job.body)]
     else:

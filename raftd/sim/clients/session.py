@@ -212,8 +212,8 @@ class SimSession:
                 )
                 until_s = self._now_s + (0, 1, 8)[z % 3]
                 self.core.wait(id, self._now_s, until_s, until_s + 1, _ignore_result)
-            case "workflow":
-                self._send_workflow_operation(x, reserved)
+            case "workflow" | "import":
+                self._send_workflow_operation(x, reserved, is_import=verb == "import")
             case "find":
                 self._find(tube, y, z)
             case "kick":
@@ -262,11 +262,16 @@ class SimSession:
         is_large = self._world.options.has_large_bodies and x % 3
         return body.ljust(MIN_STORED_BODY_BYTES, b".") if is_large else body
 
-    def _send_workflow_operation(self, x: int, reserved: list[Reservation]) -> None:
+    def _send_workflow_operation(
+        self, x: int, reserved: list[Reservation], is_import: bool
+    ) -> None:
         tubes = [f"tube{number}" for number in range(self._tubes)]
         keys = [reservation.key for reservation in reserved]
         random, body = Random(x), self._make_body(x)
-        operation = workflows.choose_operation(random, tubes, body, self._parents, keys)
+        if is_import:
+            operation = workflows.choose_import(random, tubes, body, keys)
+        else:
+            operation = workflows.choose_operation(random, tubes, body, self._parents, keys)
 
         is_parent = isinstance(operation, operations.Put) and operation.open_ms > 0
 

@@ -57,6 +57,21 @@ def choose_operation(
     return replace(put, is_follow_up=random.choice((None, True, True, False)))
 
 
+def choose_import(
+    random: Random, tubes: Sequence[str], body: bytes, reserved: Sequence[o.JobAndToken]
+) -> o.ConnectionOperation:
+    """Return a put of buried jobs, a policy for them, or a step that is not started work."""
+    put, buried = (replace(_choose_put(random, tubes, body), is_follow_up=False) for _ in range(2))
+    buried = replace(buried, jobs=[replace(job, delay_ms=0) for job in buried.jobs], is_buried=True)
+    if random.random() < 0.2:
+        return o.SetPolicies([PolicyChange(put.tube, Policy(is_ordered=True, holds_on_dead=True))])
+    if random.random() < 0.3:  # the first job of a group can hold it
+        buried = replace(buried, group=f"new {random.randrange(20)}")
+    if reserved and random.random() < 0.5:
+        return o.DeleteAndPut(random.choice(reserved), [buried, put])
+    return buried
+
+
 def _choose_value(random: Random, body: bytes) -> o.Put:
     """Return the put of a framework's result, or of the state of a chord."""
     key = f"{random.choice(('task ', 'task ', 'chord-unlock-'))}{random.randrange(4)}"

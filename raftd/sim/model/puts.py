@@ -39,6 +39,7 @@ class PutFields(NamedTuple):
     open_ms: int = 0
     is_follow_up: bool | None = None
     is_pinned: bool | None = None
+    is_buried: bool = False
 
 
 def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -> list[Any]:
@@ -209,7 +210,10 @@ def delete_and_put(
     cost.remove_job(model, job)
     is_small = cost.jobs <= 1 and sum(map(len, cost.bodies)) <= len(job["body"])
     user = access.find_session_user(model, key)
-    if refusal := capacity.admit(model, user, cost, model.level >= capacity.LEVEL or is_small):
+    is_started = False not in [put.is_follow_up for put in puts]
+    if refusal := capacity.admit(
+        model, user, cost, is_started if model.level >= capacity.LEVEL else is_small
+    ):
         return refusal
     ids = [model.insert(put, *new) for put in puts for new in put.jobs]
     model.run_line_command(_DELETE, key, id, token, result)

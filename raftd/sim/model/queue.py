@@ -797,6 +797,10 @@ class Model:
         if put.unique is not None:
             policies.set_unique_key(self, job, *put.unique[:3])
         dependencies.job_created(self, job, put.parent, put.open_ms)
+        if put.is_buried:
+            groups.enter_line(self, job)
+            self.bury(job)
+            return
         if not is_waiting:
             self.start_ttl(job)
         self.enqueue(job, delay_ms + is_waiting * dependencies.WAITING_MS)

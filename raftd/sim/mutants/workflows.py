@@ -18,6 +18,7 @@ from raftd.sim.mutants.jobs import replace_transition
 from raftd.sim.mutants.registry import mutant
 
 _WORKFLOWS = Focus({"session workflow": 300, "session reserve": 150, "session finish": 100})
+_IMPORTS = Focus({"session import": 100, **_WORKFLOWS.events})
 
 
 @mutant("jobs without a group go first", TubeGroups, "select_next")
@@ -42,6 +43,18 @@ def _retry_goes_to_the_end_of_its_group(original: Any) -> Any:
 @mutant("buried job keeps its place in its group", groups, "job_stopped", focus=_WORKFLOWS)
 def _buried_job_keeps_its_place_in_its_group(original: Any) -> Any:
     return lambda queue, job: None
+
+
+@mutant("job put as buried does not hold its group", groups, "job_put_buried", focus=_IMPORTS)
+def _job_put_as_buried_does_not_hold_its_group(original: Any) -> Any:
+    return lambda queue, job: None
+
+
+@mutant("job put as buried is ready", puts, "_insert_jobs", focus=_IMPORTS)
+def _job_put_as_buried_is_ready(original: Any) -> Any:
+    return lambda queue, session, tube, put: original(
+        queue, session, tube, replace(put, is_buried=False)
+    )
 
 
 @mutant("job put back at the end of its group", groups, "rejoin", seed=81)

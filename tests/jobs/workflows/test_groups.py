@@ -113,6 +113,27 @@ def test_a_held_group_waits_for_an_operator(how, action):
     assert action == "unset" or queue.is_empty()
 
 
+@pytest.mark.parametrize("group", ["", "a"])
+def test_jobs_that_are_put_as_buried_reach_no_worker_until_they_are_kicked(group):
+    queue = Flows()
+    assert queue.do(c.Watch(2, "mail"), c.Reserve(2, None)) == [(2, r.Watching(2))]
+    queue.add(count=2, group=group, is_buried=True)
+    assert [queue.job(id)["state"] for id in (1, 2)] == ["buried"] * 2
+    queue.do(c.CloseSession(2))
+    assert queue.ids() == []
+    assert queue.request(o.Kick("mail", 2)) == r.Kicked(2)
+    assert queue.drain() == [1, 2]
+
+
+def test_a_job_that_is_put_as_buried_holds_its_group_only_if_it_is_first():
+    queue = Flows(mail=Policy(is_ordered=True, holds_on_dead=True))
+    for group, is_buried in [("a", True), ("a", False), ("b", False), ("b", True), ("b", False)]:
+        queue.add(group=group, is_buried=is_buried)
+    assert queue.drain() == [3, 5]
+    assert queue.request(o.KickJobs([1])) == r.UnchangedJobs([])
+    assert queue.drain() == [1, 2]
+
+
 def test_a_hold_outlives_the_other_jobs_of_its_group():
     queue = stop_first_job("moved", holds=True)
     queue.cancel(2)
