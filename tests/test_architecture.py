@@ -31,6 +31,7 @@ _RULES: dict[str, tuple[str, bool]] = {
     "client": (_CLIENT, False),
     **dict.fromkeys(("client.deferred", "client.drivers.twisted"), (f"client {_CLIENT}", True)),
     **dict.fromkeys(("work", "celery", "dramatiq", "kombu", "taskiq"), ("client", False)),
+    "moving": (f"client {_CLIENT}", False),
     "server": (f"client config pki {_NODE}", True),
     "web": (f"server config {_NODE}", True),
     "daemon": (f"web server config {_NODE}", True),
@@ -40,7 +41,7 @@ _RULES: dict[str, tuple[str, bool]] = {
     "testing": ("client work pki.authority wire.client schema", False),
     "chaos": (f"testing sim client {_NODE}", True),
     "bench": (f"testing chaos client {_NODE}", True),
-    "cli": (f"bench chaos sim testing work client config pki web.auth.csrf {_NODE}", True),
+    "cli": (f"bench chaos sim testing work moving client config pki web.auth.csrf {_NODE}", True),
     "cli.cluster.serve": ("daemon.options tap", False),
     "django": ("client work", False),
     "django.management": ("django client work cli.queue.work cli.support.diagnostics", False),
@@ -53,7 +54,7 @@ PACKAGES = {
 #: Packages that take time, randomness and I/O from their callers.
 PURE = (
     *("raftd.raft", "raftd.jobs", "raftd.schema", "raftd.wire", "raftd.node"),
-    *("raftd.common.histogram", "raftd.common.note"),
+    *("raftd.common.histogram", "raftd.common.note", "raftd.moving.records"),
 )
 IMPURE_MODULES = {
     "os",

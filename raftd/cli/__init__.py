@@ -4,7 +4,7 @@ A command parses its arguments, calls the client library or reads files, and pri
 contains no rules of the queue. The packages group the commands by topic:
 
 - `jobs`: putting, reserving, finding and changing jobs
-- `queue`: tubes, schedules, workers and the console
+- `queue`: tubes, schedules, workers, the console, import and export
 - `cluster`: running a node, status, members, the leader and scrubs
 - `security`: users, tokens, grants, the audit log and certificates
 - `backups`: backup and restore, with encryption and rotation

@@ -32,6 +32,8 @@ from raftd.cli.jobs.wait import wait
 from raftd.cli.offline.log import log
 from raftd.cli.offline.recover import recover
 from raftd.cli.queue.console import console
+from raftd.cli.queue.export import export
+from raftd.cli.queue.import_ import import_
 from raftd.cli.queue.schedule import schedule
 from raftd.cli.queue.stats import stats
 from raftd.cli.queue.tube import tube, tubes
@@ -86,6 +88,8 @@ class _Main(click.Group):
         console,
         tube,
         schedule,
+        import_,
+        export,
         status,
         member,
         leader,

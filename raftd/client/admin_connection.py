@@ -74,7 +74,7 @@ class AdminConnection:
         hello = w.SessionHello("", b"", "", *values) if any(values) else w.ClientHello()
         try:
             self._send(w.encode_hello(hello))
-            self._receive(w.decode_node_hello, hello_timeout_s)
+            self.max_job_size = self._receive(w.decode_node_hello, hello_timeout_s).max_job_size
         except NoReply as error:
             self._socket.close()
             if isinstance(error, LoginFailed | ClientRefused):

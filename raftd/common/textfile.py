@@ -38,20 +38,19 @@ def read_bytes(path: str | Path) -> bytes:
         return read_all(file, str(path))
 
 
-def read_raw_lines(file: BinaryIO, name: str) -> Iterator[bytes]:
+def read_raw_lines(file: BinaryIO, name: str, max_bytes: int | None = None) -> Iterator[bytes]:
     """Yield the lines of a file without line endings or byte-order marks.
 
     UTF-16 with a byte-order mark is converted to UTF-8. Lines end with LF or CRLF, or all lines end
-    with CR. A line can be as large as a job. `name` is the file name for error messages. Raises
-    TextFileError and OSError.
+    with CR. A line can have `max_bytes` bytes, by default as many as a job. `name` is the file name
+    for error messages. Raises TextFileError and OSError.
     """
-    number = 0
+    number, max_bytes = 0, max_bytes or MAX_JOB_BYTES_CEILING
     try:
-        for number, line in enumerate(_split(file), 1):
-            if len(line) > MAX_JOB_BYTES_CEILING + len(b"\r\n"):
+        for number, line in enumerate(_split(file, max_bytes), 1):
+            if len(line) > max_bytes + len(b"\r\n"):
                 raise TextFileError(
-                    f"{name}: line {number} is too long: the maximum is "
-                    f"{MAX_JOB_BYTES_CEILING:,} bytes"
+                    f"{name}: line {number} is too long: the maximum is {max_bytes:,} bytes"
                 )
             line = line.removeprefix(codecs.BOM_UTF8)
             if number == 1 and b"\r" in line and not line.endswith(b"\n"):
@@ -62,9 +61,9 @@ def read_raw_lines(file: BinaryIO, name: str) -> Iterator[bytes]:
         raise TextFileError(f"{name}: invalid UTF-16 after line {number}") from None
 
 
-def read_lines(file: BinaryIO, name: str) -> Iterator[str]:
+def read_lines(file: BinaryIO, name: str, max_bytes: int | None = None) -> Iterator[str]:
     """Yield the same lines as `read_raw_lines`, as text. Raises TextFileError and OSError."""
-    for number, line in enumerate(read_raw_lines(file, name), 1):
+    for number, line in enumerate(read_raw_lines(file, name, max_bytes), 1):
         if problem := find_encoding_problem(line):
             raise TextFileError(f"{name}: line {number} {problem}: save the file as UTF-8 text")
         yield line.decode()
@@ -81,9 +80,9 @@ def find_encoding_problem(line: bytes) -> str:
     return ""
 
 
-def _split(file: BinaryIO) -> Iterator[bytes]:
+def _split(file: BinaryIO, max_bytes: int) -> Iterator[bytes]:
     """Yield the lines of a file in UTF-8, with line endings. Lines that are too long are split."""
-    limit = MAX_JOB_BYTES_CEILING + len(b"\r\n") + 1
+    limit = max_bytes + len(b"\r\n") + 1
     first = file.readline(limit)
     if not first.startswith(UTF16_MARKS):
         if first:

@@ -13,7 +13,7 @@ ROOT = Path(raftd.cli.__file__).parent
 #: easy to confuse.
 STEMS = {
     name: name.replace("-", "_") for name, command in main.commands.items() if not command.hidden
-} | {"tubes": "tube", "jobs": "job"}
+} | {"tubes": "tube", "jobs": "job", "import": "import_"}
 
 
 def find_files(command: click.Command) -> set[Path]:

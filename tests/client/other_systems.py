@@ -62,6 +62,7 @@ PORTABLE = """put t a b; reserve t; release 4 --token 4; reserve t; bury 4 --tok
     schedule list; schedule show s; schedule pause s; schedule resume s; schedule run s
     schedule remove s; work tests.client.other_systems:stop --tube w; member replace 8 9
     parent open t; parent results 8; parent close 8; tube groups t; scrub
+    export t --out jobs.jsonl; import jobs.jsonl
     status; member list; member add 1 --host 127.0.0.1 --peer 1; member promote 9; member remove 9
     leader transfer 9; transfer 9; tls init -c new/raftd.yaml; tls renew -c new/raftd.yaml
     tls client u -c new/raftd.yaml; tls revoke new/tls/node-1.pem -c new/raftd.yaml

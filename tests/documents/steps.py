@@ -85,6 +85,15 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
     },
     "docs/monitoring.md": {"raftd user add": Step(before="start_secure_cluster")},
+    "docs/moving.md": {
+        "raftd import beanstalkd": Step(skip="it needs beanstalkd; tests/moving runs it"),
+        "raftd export": Step(before="start_node; raftd put mail hello; raftd put mail.eu hello"),
+        "raftd import --url": Step(replace={"new.example.com": "localhost"}),
+        "raftd grant": Step(
+            before="raftd init operator --out token; export RAFTD_TOKEN=$(<token)\n"
+            "raftd user add mover"
+        ),
+    },
     "docs/operations.md": {
         "twistd": Step(
             before="configure 10.0.0.{1,2,3}; echo 'insecure: true' >>cluster.yaml",

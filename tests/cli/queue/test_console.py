@@ -16,11 +16,12 @@ from pathlib import Path
 import pytest
 
 from raftd.cli.queue.console import find_line_listeners, format_help, readable
-from raftd.cli.queue.console_connection import LineClient, ReplyParser
+from raftd.cli.queue.console_connection import LineClient
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
 from raftd.wire import line
+from raftd.wire.line_replies import ReplyParser
 from tests import forks
 from tests.cli.harness import RAFTD
 from tests.client.harness import url

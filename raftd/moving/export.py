@@ -1,0 +1,100 @@
+"""Reading tubes and their jobs as the lines of a file. Nothing in the cluster is changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from fnmatch import fnmatchcase
+
+from raftd.client.blocking import Client
+from raftd.client.results import JobInfo, Stats
+from raftd.errors import CommandRefused
+from raftd.moving.checkpoint import CHECKPOINT_TUBE_PREFIX
+from raftd.moving.records import MAX_TIME_S, JobLine, TubeLine
+from raftd.moving.tally import Tally
+from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
+from raftd.wire.policy_document import PolicyDocument
+
+_NO_POLICY = PolicyDocument()
+
+
+def export_lines(
+    client: Client, patterns: Sequence[str], tally: Tally
+) -> Iterator[TubeLine | JobLine]:
+    """Yield the settings and jobs of the readable tubes that match a pattern, or of all of them.
+
+    Raises CommandRefused before the first line if a pattern matches no tube.
+    """
+    tubes = _select_tubes(client, patterns, tally)
+    declared = {stats.tube for stats in client.tubes(only_declared=True)}
+    total = sum(map(_count_jobs, tubes))
+    for stats in tubes:
+        found = client.policy(stats.tube) if stats.policy_version else None
+        policy = found.policy if found else None
+        line = TubeLine(stats.tube, policy, stats.tube in declared)
+        line.pause_s = min(stats.pause_left, MAX_TIME_S) or 0
+        if line != TubeLine(stats.tube):
+            yield line
+        for job in client.find(stats.tube) if _count_jobs(stats) else ():
+            tally.losses.update(_find_losses(job, policy or _NO_POLICY))
+            if not job.is_damaged and not job.cancelled:
+                converted = _to_line(job, policy or _NO_POLICY)
+                tally.add(converted)
+                tally.on_progress(tally.jobs, max(tally.jobs, total))
+                yield converted
+
+
+def _select_tubes(client: Client, patterns: Sequence[str], tally: Tally) -> list[Stats]:
+    tubes, unused = [], set(patterns)
+    for stats in client.tubes():
+        matching = {pattern for pattern in patterns if fnmatchcase(stats.tube, pattern)}
+        unused -= matching
+        if (patterns and not matching) or stats.tube.startswith(CHECKPOINT_TUBE_PREFIX):
+            continue
+        if not stats.tube.startswith(RESULT_TUBE_PREFIX):
+            tubes.append(stats)
+        elif count := _count_jobs(stats):
+            tally.losses["the results of a framework's tasks are not exported"] += count
+    if unused:
+        raise CommandRefused(f"no tube that you can read matches {min(unused)!r}")
+    return tubes
+
+
+def _count_jobs(stats: Stats) -> int:
+    return stats.ready + stats.blocked + stats.reserved + stats.delayed + stats.buried
+
+
+def _is_waiting(job: JobInfo) -> bool:
+    return job.waits_for in ("children", "predecessor")
+
+
+def _to_line(job: JobInfo, policy: PolicyDocument) -> JobLine:
+    line = JobLine(job.tube, job.priority, job.ttr, base64=job.body)
+    line.group, line.headers = job.group, job.headers or line.headers
+    line.buried = job.state == "buried" or _is_waiting(job)
+    if job.state == "delayed" and not line.buried:
+        line.run_at = datetime.now(UTC) + timedelta(seconds=job.left)
+    if job.time_limit != policy.time_limit_s:  # a node reports the limit that is in effect
+        line.time_limit_s = job.time_limit
+    return line
+
+
+def _find_losses(job: JobInfo, policy: PolicyDocument) -> list[str]:
+    """Describe the properties of a job that a file cannot hold."""
+    if job.is_damaged:
+        return ["not exported, because the body is damaged"]
+    if job.cancelled:
+        return ["not exported, because of a cancellation"]
+    is_retry = job.state == "delayed" and job.reserves > 0
+    losses = {
+        "reserved by a worker, and exported as ready": job.state == "reserved",
+        "waiting for other jobs, and exported as buried": _is_waiting(job),
+        "the link to the parent is not exported": job.parent,
+        "the unique key is not exported": job.unique,
+        "failed attempts and errors are not exported": job.attempts or job.error,
+        "the source tube of a dead job is not exported": job.death,
+        "the place of a retry in its ordered group is not exported": (
+            is_retry and job.group and policy.ordered
+        ),
+    }
+    return [loss for loss, applies in losses.items() if applies]

@@ -1,0 +1,99 @@
+"""The lines of an exported file: one JSON object for each tube and each job (docs/moving.md).
+
+The fields of a job have the same names as in the HTTP API.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta, Raw, Struct
+
+from raftd.errors import UNDECODABLE
+from raftd.limits import ENDLESS_PAUSE_MS, MAX_JOB_BYTES_CEILING
+from raftd.wire.policy_document import PolicyDocument, TubeName, convert, to_policy
+
+#: Maximum size of a line in bytes. It holds the largest job in base64, with all other fields.
+MAX_LINE_BYTES = MAX_JOB_BYTES_CEILING * 3 // 2
+#: The longest time in seconds. As a pause, it lasts until the tube is resumed.
+MAX_TIME_S = ENDLESS_PAUSE_MS // 1000
+
+_Time = Annotated[float, Meta(ge=0, le=MAX_TIME_S)]
+_BODIES = ("body", "base64", "json")
+_SETTINGS = ("policy", "declared", "pause_s")
+_ONE_PER_LINE = "each line must be one JSON object (`jq -c` converts other layouts)"
+
+
+class TubeLine(Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """The settings of a tube."""
+
+    tube: TubeName
+    policy: PolicyDocument | None = None
+    declared: bool = False
+    pause_s: _Time = 0
+
+
+class JobLine(Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """A job, with one of `body`, `base64` and `json`. `json` holds the text of the value."""
+
+    tube: TubeName
+    priority: Annotated[int, Meta(ge=0, le=0xFFFF_FFFF)] | None = None
+    ttr_s: _Time | None = None
+    delay_s: _Time = 0
+    run_at: Annotated[datetime, Meta(tz=True)] | None = None
+    buried: bool = False
+    time_limit_s: Annotated[float, Meta(ge=0.001, le=MAX_TIME_S)] | None = None
+    group: str = ""
+    headers: dict[str, str] = {}
+    body: str | None = None
+    base64: bytes | None = None
+    json: str | None = None
+
+    @property
+    def data(self) -> bytes:
+        """The body in bytes."""
+        return (self.body or self.json or "").encode() if self.base64 is None else self.base64
+
+
+def encode_line(line: TubeLine | JobLine) -> bytes:
+    """Return a line with its line ending. A body is written as text if possible."""
+    if isinstance(line, JobLine) and line.base64 is not None:
+        with suppress(UnicodeDecodeError):
+            readable = msgspec.structs.replace(line, body=line.base64.decode(), base64=None)
+            if len(encoded := msgspec.json.encode(readable)) <= MAX_LINE_BYTES:
+                return encoded + b"\n"
+    return msgspec.json.encode(line) + b"\n"
+
+
+def decode_line(text: str) -> TubeLine | JobLine:
+    """Parse a line. A field that is null counts as omitted. Raises ValueError."""
+    try:
+        raw = msgspec.json.decode(text, type=dict[str, Raw])
+        values = {name: _decode_value(name, value) for name, value in raw.items()}
+    except UNDECODABLE as error:
+        raise ValueError(f"{error}; {_ONE_PER_LINE}") from None
+    fields = {name: value for name, value in values.items() if value is not None}
+    bodies = [name for name in _BODIES if name in fields]
+    if not bodies and fields.keys() & _SETTINGS:
+        tube = convert(fields, TubeLine)
+        if tube.policy is not None:
+            to_policy(tube.policy)
+        return tube
+    job = convert(fields, JobLine)
+    if len(bodies) != 1:
+        raise ValueError("a job must have exactly one of body, base64 and json")
+    if job.delay_s and job.run_at:
+        raise ValueError("delay_s and run_at cannot be combined")
+    if job.buried and (job.delay_s or job.run_at):
+        raise ValueError("a buried job cannot have delay_s or run_at")
+    return job
+
+
+def _decode_value(name: str, raw: Raw) -> Any:
+    if name == "json":  # decoding it could change its numbers
+        return None if bytes(raw) == b"null" else bytes(raw).decode()
+    value = msgspec.json.decode(raw)
+    return int(value) if isinstance(value, float) and value.is_integer() else value
