@@ -50,7 +50,9 @@ class FileImport:
     def run(self, max_job_bytes: int, is_dry_run: bool) -> None:
         """Import the jobs that no earlier run has stored. Raises RaftdError and OSError."""
         checkpoint = Checkpoint(self._client, self._check(max_job_bytes), self._timeout_s)
-        if self._total and (finished := checkpoint.peek(is_finished=True)):
+        if not self._total and not self._tubes:
+            self._tally.warn(f"{self._name} is empty")
+        elif self._total and (finished := checkpoint.peek(is_finished=True)):
             self._tally.warn(
                 f"{self._name} was already imported; to import it again, first run "
                 f"`raftd delete {finished.id}`"

@@ -24,7 +24,15 @@ MAX_TIME_S = ENDLESS_PAUSE_MS // 1000
 _Time = Annotated[float, Meta(ge=0, le=MAX_TIME_S)]
 _BODIES = ("body", "base64", "json")
 _SETTINGS = ("policy", "declared", "pause_s")
-_ONE_PER_LINE = "each line must be one JSON object (`jq -c` converts other layouts)"
+_ONE_PER_LINE = "each line must be one JSON object (`jq -c '.[]'` converts an array)"
+
+
+def _parse_float(text: str) -> float:
+    """Return a whole number as an integer, because some programs write 5 as 5.0."""
+    return int(number) if (number := float(text)).is_integer() else number
+
+
+_DECODER = msgspec.json.Decoder(float_hook=_parse_float)
 
 
 class TubeLine(Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -95,5 +103,4 @@ def decode_line(text: str) -> TubeLine | JobLine:
 def _decode_value(name: str, raw: Raw) -> Any:
     if name == "json":  # decoding it could change its numbers
         return None if bytes(raw) == b"null" else bytes(raw).decode()
-    value = msgspec.json.decode(raw)
-    return int(value) if isinstance(value, float) and value.is_integer() else value
+    return _DECODER.decode(raw)

@@ -321,7 +321,8 @@ def test_each_job_arrives_once_and_equal_although_the_import_is_killed(source, t
 def add_users(cluster, directory):
     """Return the URLs of a user with the least rights for an import, and of one for an export."""
     host, port = cluster.address(1, "client")
-    base = f"raftds://{host}:{port}?ca={cluster.tls.ca}"
+    tls = cluster.tls
+    base = f"raftds://{host}:{port}?ca={tls.ca}&certificate={tls.certificate}&key={tls.key}"
     root = f"{base}&token={directory}/root"
     for *command, url in [
         ("init", "root", "--out", directory / "root", base),
@@ -334,5 +335,4 @@ def add_users(cluster, directory):
     ]:
         result = run(*command, "--url", url)
         assert result.returncode == 0, result.stderr
-    mover = f"{base}&certificate={cluster.tls.certificate}&key={cluster.tls.key}"
-    return mover, f"{base}&token={directory}/reader"
+    return base, f"{base}&token={directory}/reader"

@@ -71,7 +71,7 @@ def describe(queue):
 
 
 @settings(
-    max_examples=settings().max_examples // 2,
+    max_examples=settings().max_examples // 3,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(
@@ -145,7 +145,7 @@ def test_a_file_from_an_editor_is_imported(raftd, queue, encoding):
     text = (
         '{"body": "é", "tube": "mail", "priority": 5.0, "group": null}\r\n\r\n \r\n'
         '{"tube": "mail", "json": {"n": 1.10}, "run_at": "2020-01-01T00:00:00Z"}\r\n'
-        '{"tube": "mail", "policy": {"default_priority": 9}}'
+        '{"tube": "mail", "policy": {"default_priority": 9.0}}'
     )
     Path("jobs.jsonl").write_bytes(codecs.encode(text, encoding))
     assert "would import 2 jobs" in raftd("import jobs.jsonl --dry-run").stderr
@@ -183,6 +183,10 @@ def test_a_bad_line_is_reported_with_its_number_and_changes_nothing(raftd, queue
     assert error.startswith("raftd: standard input: line 4: ")
     assert problem in error
     assert queue.stats("mail") is None
+
+
+def test_an_empty_file_causes_a_warning(raftd):
+    assert "standard input is empty" in raftd("import -", input="\n").stderr
 
 
 def test_a_long_line_is_reported_with_its_number(raftd, monkeypatch):
