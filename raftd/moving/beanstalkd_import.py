@@ -33,7 +33,7 @@ from raftd.moving.checkpoint import (
     pause_tube,
 )
 from raftd.moving.records import MAX_TIME_S, JobLine
-from raftd.moving.tally import Tally, describe_count
+from raftd.moving.tally import MoveTally, describe_count
 
 _MOVABLE = ("ready", "delayed", "buried")
 #: A search for jobs ends after this many ids without a match.
@@ -76,7 +76,12 @@ class BeanstalkdImport:
     """One run of an import. The methods raise RaftdError."""
 
     def __init__(
-        self, client: Client, source: Beanstalkd, tally: Tally, max_job_bytes: int, timeout_s: float
+        self,
+        client: Client,
+        source: Beanstalkd,
+        tally: MoveTally,
+        max_job_bytes: int,
+        timeout_s: float,
     ) -> None:
         self._client = client
         self._source = source

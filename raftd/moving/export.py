@@ -11,7 +11,7 @@ from raftd.client.results import JobInfo, Stats
 from raftd.errors import CommandRefused
 from raftd.moving.checkpoint import CHECKPOINT_TUBE_PREFIX
 from raftd.moving.records import MAX_TIME_S, JobLine, TubeLine
-from raftd.moving.tally import Tally
+from raftd.moving.tally import MoveTally
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 from raftd.wire.policy_document import PolicyDocument
 
@@ -19,7 +19,7 @@ _NO_POLICY = PolicyDocument()
 
 
 def export_lines(
-    client: Client, patterns: Sequence[str], tally: Tally
+    client: Client, patterns: Sequence[str], tally: MoveTally
 ) -> Iterator[TubeLine | JobLine]:
     """Yield the settings and jobs of the readable tubes that match a pattern, or of all of them.
 
@@ -44,7 +44,7 @@ def export_lines(
                 yield converted
 
 
-def _select_tubes(client: Client, patterns: Sequence[str], tally: Tally) -> list[Stats]:
+def _select_tubes(client: Client, patterns: Sequence[str], tally: MoveTally) -> list[Stats]:
     tubes, unused = [], set(patterns)
     for stats in client.tubes():
         matching = {pattern for pattern in patterns if fnmatchcase(stats.tube, pattern)}

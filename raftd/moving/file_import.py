@@ -26,7 +26,7 @@ from raftd.moving.checkpoint import (
     to_put,
 )
 from raftd.moving.records import MAX_LINE_BYTES, JobLine, TubeLine, decode_line
-from raftd.moving.tally import Tally, describe_count
+from raftd.moving.tally import MoveTally, describe_count
 from raftd.wire.checks import MAX_POLICIES_PER_OPERATION
 from raftd.wire.policy_document import PolicyDocument
 
@@ -37,7 +37,7 @@ class FileImport:
     """The import of a seekable file, which is called `name` in messages."""
 
     def __init__(
-        self, client: Client, file: BinaryIO, name: str, tally: Tally, timeout_s: float
+        self, client: Client, file: BinaryIO, name: str, tally: MoveTally, timeout_s: float
     ) -> None:
         self._client = client
         self._file = file

@@ -14,7 +14,7 @@ def describe_count(count: int, noun: str = "job") -> str:
 
 
 @dataclass
-class Tally:
+class MoveTally:
     """The jobs that a command has moved, or would move in a dry run."""
 
     warn: Callable[[str], None]

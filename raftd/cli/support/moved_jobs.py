@@ -14,19 +14,19 @@ from raftd.cli.support.diagnostics import warn
 from raftd.cli.support.output import progress_bar
 
 if TYPE_CHECKING:
-    from raftd.moving.tally import Tally
+    from raftd.moving.tally import MoveTally
 
 #: Minimum time in seconds between the lines that replace a progress bar in a log.
 _LOG_INTERVAL_S = 5.0
 
 
 @contextmanager
-def report_moved_jobs(verb: str, is_dry_run: bool, is_partial_kept: bool) -> Iterator[Tally]:
+def report_moved_jobs(verb: str, is_dry_run: bool, is_partial_kept: bool) -> Iterator[MoveTally]:
     """Show the progress of the block, and then its summary.
 
     With `is_partial_kept`, the summary is also printed if the block fails after moving jobs.
     """
-    from raftd.moving.tally import Tally
+    from raftd.moving.tally import MoveTally
 
     is_terminal, logged, logged_s = sys.stderr.isatty(), 0, time.monotonic()
 
@@ -38,7 +38,7 @@ def report_moved_jobs(verb: str, is_dry_run: bool, is_partial_kept: bool) -> Ite
             logged, logged_s = done, time.monotonic()
             click.echo(f"{verb}: {done:,} of {total:,} jobs", err=True)
 
-    tally, is_complete = Tally(warn, jobs_moved), False
+    tally, is_complete = MoveTally(warn, jobs_moved), False
     try:
         with progress_bar(verb) as update_bar:
             yield tally
