@@ -11,7 +11,7 @@ from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
 from raftd.wire.line_replies import ReplyParser
 
-#: Commands per write. They must fit in the socket's buffers while nobody reads the replies.
+#: Commands per write. They must fit in the socket's buffers, because replies are read later.
 _PIPELINED = 100
 _RECV_BYTES = 120 << 10
 _NOTHING = (b"NOT_FOUND", b"TIMED_OUT", b"DEADLINE_SOON")
