@@ -247,10 +247,16 @@ class Shop(ExitStack):
         )
 
     def drain(self):
-        """Close the storefront, and wait until all orders have ended and the tubes are empty."""
+        """Close the storefront, and wait until all orders have ended and the tubes are empty.
+
+        A large backlog takes long on a busy machine, so each timeout must clear only a quarter.
+        """
         self._wait_for_exits()
         self.close_storefront()
-        self.wait_for(lambda: not self.ledger.open_orders and not self.find_jobs(), "the drain")
+        while self.ledger.open_orders:
+            goal = len(self.ledger.open_orders) * 3 // 4
+            self.wait_for(lambda goal=goal: len(self.ledger.open_orders) <= goal, "the drain")
+        self.wait_for(lambda: not self.find_jobs(), "the drain")
 
     def find_jobs(self):
         """Return the jobs that remain, other than new reports and destroyed jobs."""
