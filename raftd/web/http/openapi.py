@@ -12,6 +12,7 @@ import msgspec
 import raftd
 from raftd.web.http import problems
 from raftd.web.http.routing import RAW, NoParameters, RequiredPermission, Route
+from raftd.web.http.schemas import Schemas
 from raftd.web.http.site import JSON
 from raftd.web.http.sse import EVENT_STREAM
 from raftd.web.v1.types import PARTS
@@ -42,7 +43,6 @@ _SECURITY = {
     "password": {"type": "http", "scheme": "basic"},
     "certificate": {"type": "mutualTLS"},
 }
-_REF = "#/components/schemas/{name}"
 #: The reply of `/topic` and `/message` to a failed request.
 _FAILURE = {
     "type": "object",
@@ -50,15 +50,7 @@ _FAILURE = {
     "required": ["success"],
     "additionalProperties": False,
 }
-_ONE_BODY = {"oneOf": [{"required": [name]} for name in ("body", "base64", "json")]}
-_ONE_RESULT = {"not": {"required": ["result", "result_base64"]}}
-#: Additional JSON Schema for some types, by name.
-_EXTRA_SCHEMAS = {
-    "NewJob": _ONE_BODY,
-    "Successor": _ONE_BODY,
-    "Completion": _ONE_RESULT,
-    "Finish": _ONE_RESULT,
-}
+_BINARY = {"type": "string", "format": "binary"}
 _NOT_LEADER = 400
 _LEADER_HEADER = {
     "description": "The leader's HTTP address, if `topics_leader_only` is set.",
@@ -75,32 +67,9 @@ _KEY_DESCRIPTION = (
 _Object = dict[str, Any]
 
 
-class _Schemas:
-    """The schemas of a document. msgspec generates them together, so that they share components."""
-
-    def __init__(self) -> None:
-        self._kinds: list[Any] = []
-        self._schemas: list[_Object] = []
-
-    def add(self, kind: Any) -> _Object:
-        """Register a type and return a placeholder for its schema, which `generate` fills in."""
-        self._kinds.append(kind)
-        self._schemas.append({})
-        return self._schemas[-1]
-
-    def generate(self) -> _Object:
-        """Fill in all schemas. Return the components that they refer to."""
-        generated, components = msgspec.json.schema_components(self._kinds, ref_template=_REF)
-        for schema, content in zip(self._schemas, generated, strict=True):
-            schema.update(content)
-        for name, more in _EXTRA_SCHEMAS.items():
-            components[name].update(more)
-        return components
-
-
 def specification(routes: list[Route]) -> bytes:
     """Return the document as JSON."""
-    schemas = _Schemas()
+    schemas = Schemas()
     paths: dict[str, _Object] = {}
     for route in routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, schemas)
@@ -119,7 +88,7 @@ def specification(routes: list[Route]) -> bytes:
     )
 
 
-def _operation(route: Route, schemas: _Schemas) -> _Object:
+def _operation(route: Route, schemas: Schemas) -> _Object:
     operation: _Object = {
         "operationId": route.name,
         "summary": route.summary,
@@ -129,16 +98,17 @@ def _operation(route: Route, schemas: _Schemas) -> _Object:
     if route.needs is not RequiredPermission.NONE:
         operation["security"] = [{}, *({name: []} for name in _SECURITY)]
     if route.body is not None:
-        content = {JSON: {"schema": schemas.add(route.body)}}
+        content = {JSON: {"schema": schemas.add_request(route.body)}}
         if route.raw is not None:
-            content[RAW] = {"schema": {}}
+            content[RAW] = {"schema": _BINARY}
         operation["requestBody"] = {"required": not route.body_is_optional, "content": content}
     return operation
 
 
-def _parameters(route: Route, schemas: _Schemas) -> Iterator[_Object]:
+def _parameters(route: Route, schemas: Schemas) -> Iterator[_Object]:
     def describe(name: str, place: str, kind: Any, is_required: bool = False) -> _Object:
-        return {"name": name, "in": place, "required": is_required, "schema": schemas.add(kind)}
+        schema = schemas.add_request(kind)
+        return {"name": name, "in": place, "required": is_required, "schema": schema}
 
     for name in re.findall(r"{(\w+)}", route.path):
         yield describe(name, "path", PARTS[name], is_required=True)
@@ -149,10 +119,10 @@ def _parameters(route: Route, schemas: _Schemas) -> Iterator[_Object]:
         yield describe("Idempotency-Key", "header", route.key) | {"description": _KEY_DESCRIPTION}
 
 
-def _successes(route: Route, schemas: _Schemas) -> dict[int, _Object]:
+def _successes(route: Route, schemas: Schemas) -> dict[int, _Object]:
     response: _Object = {"description": "Success."}
     if route.reply_type is not None:
-        schema = schemas.add(route.reply_type) if route.kind == JSON else {}
+        schema = schemas.add_reply(route.reply_type) if route.kind == JSON else _BINARY
         response["content"] = {route.kind: {"schema": schema}}
     if route.events:
         response["content"] = {EVENT_STREAM: _events(route, schemas)}
@@ -166,7 +136,7 @@ def _successes(route: Route, schemas: _Schemas) -> dict[int, _Object]:
     return {route.status: response, **others}
 
 
-def _errors(route: Route, schemas: _Schemas) -> dict[int, _Object]:
+def _errors(route: Route, schemas: Schemas) -> dict[int, _Object]:
     names = [*_COMMON_PROBLEMS, *route.problems]
     if not route.failures:
         names += _BODY_PROBLEMS if route.body is not None else ()
@@ -176,7 +146,7 @@ def _errors(route: Route, schemas: _Schemas) -> dict[int, _Object]:
     for name, kind in problems.PROBLEMS.items():
         if name in names:
             titles[kind.status].append(f"{kind.title} (`{problems.PATH}#{name}`).")
-    content = {"schema": schemas.add(problems.Problem)}
+    content = {"schema": schemas.add_reply(problems.Problem)}
     responses: dict[int, _Object] = {
         status: {"description": " ".join(texts), "content": {problems.CONTENT_TYPE: content}}
         for status, texts in titles.items()
@@ -191,7 +161,7 @@ def _errors(route: Route, schemas: _Schemas) -> dict[int, _Object]:
     return responses
 
 
-def _events(route: Route, schemas: _Schemas) -> _Object:
+def _events(route: Route, schemas: Schemas) -> _Object:
     """Return the content of an event stream, with a schema for each type of event."""
     kinds = [
         {
@@ -202,7 +172,7 @@ def _events(route: Route, schemas: _Schemas) -> _Object:
                 "data": {
                     "type": "string",
                     "contentMediaType": JSON,
-                    "contentSchema": schemas.add(kind),
+                    "contentSchema": schemas.add_reply(kind),
                 },
             },
             "required": ["event", "data"],
