@@ -17,6 +17,8 @@ _KUBERNETES = Step(skip="it needs Kubernetes; tests/processes/membership runs th
 _REGAIN = Step(skip="tests/processes/auth/test_regain_access.py runs it")
 _BENCHMARK = Step(skip="it takes minutes; tests/bench runs shorter benchmarks")
 _FAILURE = Step(skip="it needs a seed that fails")
+_PROXY = Step(skip="it changes the system; tests/languages runs HAProxy with this file")
+_LANGUAGES = Step(skip="tests/languages runs it")
 _FILE = {"FILE": "cluster.yaml"}
 
 STEPS: dict[str, dict[str, Step]] = {
@@ -51,6 +53,7 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "tar c": _SERVER,
         **dict.fromkeys(("useradd", "ln -s", "chown", "cp conf/systemd", "systemctl"), _SERVER),
+        **dict.fromkeys(("apt-get install haproxy", "cp -r shop", "ln -s shop"), _PROXY),
         "python3 -m venv": _INSTALL,
         "rm -rf build": _INSTALL,
         "runuser": Step(
@@ -84,6 +87,7 @@ STEPS: dict[str, dict[str, Step]] = {
             after="raftd put emails again; retry grep '\"put\"' $OUTPUT; kill $PID",
         ),
     },
+    "docs/languages.md": dict.fromkeys(("raftd", "RAFTD_HTTP", "curl", "npx"), _LANGUAGES),
     "docs/monitoring.md": {"raftd user add": Step(before="start_secure_cluster")},
     "docs/moving.md": {
         "raftd import beanstalkd": Step(skip="it needs beanstalkd; tests/moving runs it"),
