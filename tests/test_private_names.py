@@ -37,7 +37,7 @@ USED = [
     (
         "raftd.server.tls",
         "twisted.protocols.tls:TLSMemoryBIOProtocol",
-        ("_flushSendBIO", "wrappedProtocol"),
+        ("_flushSendBIO", "_shutdownTLS", "wrappedProtocol"),
     ),
     ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
     (

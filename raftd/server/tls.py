@@ -23,7 +23,7 @@ from raftd.config import TlsMode
 from raftd.limits import HELLO_TIMEOUT_S
 from raftd.pki.certificates import find_common_name, find_uris
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.runtime.sockets import is_tls_handshake
+from raftd.server.runtime.sockets import is_tls_handshake, unsent
 
 #: Maximum number of unfinished TLS handshakes per listener. If there are more, the oldest
 #: connection is closed. Client connections also count toward the client limit. The peer listener
@@ -54,11 +54,14 @@ class SecureTransport(TLSMemoryBIOProtocol):
     """A TLS connection.
 
     `verify_error` is the reason why the remote certificate is not trusted, or "".
+    `unsent_at_close` is the number of unsent bytes when the remote side closed the TLS session, or
+    None until then.
     """
 
     transport: Any
     is_secure = True  # used by `runtime/sockets.py`
     verify_error = ""
+    unsent_at_close: int | None = None
     _records: list[bytes] | None = None  # collects the output during `encrypt`
 
     def encrypt(self, data: bytes) -> bytes:
@@ -70,6 +73,12 @@ class SecureTransport(TLSMemoryBIOProtocol):
         finally:
             self._records = None
         return b"".join(records)
+
+    def _shutdownTLS(self) -> None:
+        # The response to a close is not application data, and often cannot be sent.
+        if self.unsent_at_close is None and self.getHandle().get_shutdown() & SSL.RECEIVED_SHUTDOWN:
+            self.unsent_at_close = unsent(self)
+        super()._shutdownTLS()
 
     def _flushSendBIO(self) -> None:
         try:

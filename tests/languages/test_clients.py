@@ -153,6 +153,20 @@ def test_proxy_ends_the_reserves_of_clients_that_disconnect(site):
     wait_until(lambda: not site.count_waiting("shop.idle"), "the end of the reserves", 40)
 
 
+def test_reservation_outlives_a_tls_connection_that_the_proxy_closes(site):
+    """HAProxy resets the connection, so the node cannot send its own end of the TLS session."""
+    site.use_proxy()
+    for _ in range(6):
+        id = site.queue.put("shop.once", "hello", ttr=3600)
+        (job,) = json.loads(request(site, "POST", "/v1/reserve", {"tubes": ["shop.once"]})[1])[
+            "jobs"
+        ]
+        # A job that was released by mistake would be returned again.
+        again = request(site, "POST", "/v1/reserve", {"tubes": ["shop.once"], "timeout_s": 0.2})
+        assert json.loads(again[1]) == {"jobs": []}
+        assert request(site, "DELETE", f"/v1/jobs/{id}?token={job['token']}")[0] == 204
+
+
 def test_node_worker_records_failures_touches_cancels_and_stops(site):
     require("node")
     # The certificate only admits the connection, so the rights come from the token.

@@ -444,7 +444,13 @@ class SiteConnection(http.HTTPChannel):
     def when_sent(self, on_sent: Callable[[bool], None]) -> None:
         """See `HttpRequest.when_sent`. The first check is in the next iteration, because a
         disconnect may not have been detected yet."""
+        self._is_cut_off = self._is_cut_off or self._unsent_at_close is not None
         self.callLater(0, partial(self._check_sent, on_sent, unsent(self.transport), 0.0))
+
+    @property
+    def _unsent_at_close(self) -> int | None:
+        """See `SecureTransport`. None without TLS."""
+        return getattr(self.transport, "unsent_at_close", None)
 
     def _check_sent(self, on_sent: Callable[[bool], None], before: int, idle_s: float) -> None:
         """Check whether the reply has been sent. `before` is the number of unsent bytes at the last
@@ -452,6 +458,8 @@ class SiteConnection(http.HTTPChannel):
         now = unsent(self.transport)
         if self._is_cut_off:
             on_sent(False)
+        elif self._unsent_at_close is not None:
+            on_sent(not self._unsent_at_close)
         elif self._is_lost or not now:
             on_sent(not self._is_lost or self._was_all_sent)
         elif idle_s >= self.site.node.config.limits.no_progress_s and now >= before:
