@@ -72,6 +72,7 @@ class Soak:
                 self._dismiss(visitor)
                 shop.start(visitor := f"{next(kinds)}-visitor")
             if step % STEPS_PER_FAULT == STEPS_PER_FAULT - 1:
+                self._delete_damaged_jobs()
                 name = next(faults)
                 print(f"  minute {step // STEPS_PER_FAULT + 1}: {name}")
                 with FAULTS[name](shop, random):
@@ -84,6 +85,21 @@ class Soak:
         if visitor is not None:
             self._random.choice([self._shop.stop, self._shop.kill])(visitor)
 
+    def _delete_damaged_jobs(self):
+        """Like an operator, delete the buried jobs, each of which keeps a damaged file on disk."""
+        for job in self._shop.queue.find("documents", state="buried"):
+            if job.id in self._shop.destroyed_ids:
+                self._shop.queue.delete(job.id)
+
+    def _count_broken_chords(self):
+        """Return the number of chords that were sent in part. Each keeps a tube for a week."""
+        ledger = self._shop.ledger
+        return sum(
+            name.startswith("chord") and bool(ledger.steps[f"{name}/a"].done_s)
+            for name, order in ledger.orders.items()
+            if "not placed" in order
+        )
+
     def find_problems(self):
         for name, process in self._residents.items():
             if self._shop.programs[name] is not process:
@@ -94,14 +110,19 @@ class Soak:
         shop, time_s = self._shop, time.time() - self._started_s
         nodes = {f"node {node}": local.process for node, local in shop.cluster.running.items()}
         programs = {name: shop.programs[name] for name in self._residents}
-        for name, process in (nodes | programs).items():
-            for quantity, value in measure_session(process.pid).items():
+        measured = {name: measure_session(each.pid) for name, each in (nodes | programs).items()}
+        # Clients move between the nodes, and take their descriptors with them.
+        measured["all nodes"] = {"descriptors": sum(measured[n].pop("descriptors") for n in nodes)}
+        for name, values in measured.items():
+            for quantity, value in values.items():
                 self.trends.add(quantity, name, time_s, value)
+        broken_chords = self._count_broken_chords()
         for node in shop.cluster.nodes:
             used_bytes = shutil.disk_usage(shop.cluster.find_disk(node)).used
             self.trends.add("disk", f"node {node}", time_s, used_bytes / (1 << 20))
             if stats := shop.cluster.stats(node):
-                self.trends.add("tubes", f"node {node}", time_s, int(stats["current-tubes"]))
+                tubes = int(stats["current-tubes"]) - broken_chords
+                self.trends.add("tubes", f"node {node}", time_s, tubes)
 
     def _add_latencies(self):
         """Add the median times from the start of an order to its reply and to its first step."""

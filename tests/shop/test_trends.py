@@ -30,6 +30,16 @@ def test_growth_is_found(quantity, value_at, is_flat):
     assert (not list(trends.find_growth())) == is_flat
 
 
+@pytest.mark.parametrize(("late", "is_flat"), [(60, True), (65, False)])
+def test_node_may_grow_only_to_the_size_of_the_largest(late, is_flat):
+    trends = Trends(3_600)
+    for minute in range(60):
+        trends.add("memory", "node 1", 60 * minute, 60)
+        trends.add("memory", "node 2", 60 * minute, 50 if minute < 40 else late)
+        trends.add("memory", "celery", 60 * minute, 100)
+    assert (not list(trends.find_growth())) == is_flat
+
+
 def test_session_includes_this_process():
     found = measure_session(os.getsid(0))
     assert found["threads"] >= threading.active_count()

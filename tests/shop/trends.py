@@ -57,8 +57,13 @@ class Trends:
                 yield quantity, subject, quantity.summarize(early), quantity.summarize(late)
 
     def find_growth(self):
-        for quantity, subject, early, late in self._compare():
-            if late > early * (1 + quantity.share) + quantity.slack:
+        """Yield each series that grows. Nodes exchange roles, so the highest one is their base."""
+        compared = list(self._compare())
+        nodes = [row for row in compared if row[1].startswith("node ")]
+        for row in compared:
+            quantity, subject, early, late = row
+            base = max(each[2] for each in nodes if each[0] is quantity) if row in nodes else early
+            if late > base * (1 + quantity.share) + quantity.slack:
                 yield f"growth: {quantity.title} of {subject} rose from {early:.1f} to {late:.1f}"
 
     def describe(self):
