@@ -85,7 +85,10 @@ class BackupSpace:
             # The status does not report the size of the body files, so use an estimate.
             jobs_bytes = sum(status.jobs) * 2 * MIN_STORED_BODY_BYTES
             state_bytes = min(state_bytes, jobs_bytes + LIMITS.resident_body_bytes)
+        backups = self._list_removable()
         self._free(status.snapshot_bytes - state_bytes, status.snapshot_bytes, state_bytes)
+        if all(path.exists() for path in backups):
+            return  # the node has nothing to notice
         deadline_s = time.monotonic() + _NOTICE_S
         while status is not None and status.is_low_on_disk and time.monotonic() < deadline_s:
             time.sleep(_POLL_S)
