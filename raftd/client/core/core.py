@@ -406,7 +406,8 @@ class Core(Requests):
         """Return one credit to a finished job's subscription.
 
         Each credit lets the node push one more job. Credits are sent once they reach half the
-        prefetch count, or at the next tick.
+        prefetch count, or at the next tick. An idle client sends them at once, because they then
+        share a commit with the job's outcome.
         """
         subscription = reservation.subscription
         if (
@@ -417,7 +418,8 @@ class Core(Requests):
             return
         subscription.delivered -= reservation.is_delivered
         subscription.unsent_credit += 1
-        if subscription.unsent_credit >= max(1, subscription.prefetch // 2):
+        is_idle = not subscription.ready and not subscription.delivered
+        if subscription.unsent_credit >= (1 if is_idle else max(1, subscription.prefetch // 2)):
             self._send_credit(subscription)
 
     def _send_credit(self, subscription: Subscription) -> None:

@@ -172,6 +172,20 @@ def test_credit_is_sent_for_several_jobs_together():
     assert flow.what == operations.Flow(subscribe.id, 4, 2, 1)
 
 
+def test_idle_client_sends_credit_with_the_outcome():
+    peer = Peer()
+    subscription = Subscription(["t"], 32, lambda: None)
+    peer.attach()
+    peer.core.subscribe(subscription, peer.now_s)
+    (subscribe,) = peer.sent()
+    peer.reply(subscribe.id, r.Pushed(1, job(1)))
+    held = subscription.ready.popleft()
+    delete = operations.Delete([held.key])
+    peer.core.finish(held, delete, peer.now_s, 9.0, peer.results.append)
+    sent = [request.what for request in peer.sent()]
+    assert sent == [delete, operations.Flow(subscribe.id, 1, 1, 1)]
+
+
 def test_number_of_running_jobs_is_reported():
     peer = Peer()
     subscription = Subscription(["t"], 4, lambda: None)
