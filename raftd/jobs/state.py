@@ -12,6 +12,7 @@ from raftd.jobs.capacity.space import Space, Usage
 from raftd.jobs.containers.id_table import IdTable
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.schedule_table import Schedules
+from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind, Timers
 from raftd.jobs.containers.value_table import Values
@@ -156,6 +157,8 @@ class Queue:
         #: The locations of the bodies on this node. Not part of the state.
         self.bodies = Bodies()
         self.tubes: dict[str, Tube] = {}
+        #: The keys of `tubes`, for listings.
+        self.tube_names: SortedPages[str] = SortedPages()
         self.gateways: dict[int, GatewayState] = {}
         #: Each node's data directory id. A node that presents a different id has lost acknowledged
         #: data.
@@ -277,6 +280,7 @@ class Queue:
         tube = self.tubes.get(name)
         if tube is None:
             tube = self.tubes[name] = Tube(name)
+            self.tube_names.add(name)
         return tube
 
     def drop_if_unused(self, tube: Tube) -> None:
@@ -284,6 +288,7 @@ class Queue:
             return
         assert not tube.reserved, "an empty tube has no reservations (I24)"
         del self.tubes[tube.name]
+        self.tube_names.remove(tube.name)
         self.undispatched.pop(tube.name, None)
         if tube.pause_until_ms:
             self.steps += self.costs.paused_tube

@@ -41,6 +41,7 @@ from raftd.client.brokers.support import (
     event_exchanges,
     to_priority,
 )
+from raftd.client.calls import tubes as tube_calls
 from raftd.kombu.messages import (
     encode_message,
     find_job_options,
@@ -57,6 +58,8 @@ _PREFETCH = 100
 _AUTO_DELETE_S = 600
 #: Maximum number of queues in one atomic put.
 _QUEUES_PER_PUT = 100
+#: Sizes of the first and the largest page of bindings. Unrelated tubes fill the last page.
+_FIRST_BINDINGS, _MAX_BINDINGS = 16, 1_000
 _ORDER_STRATEGIES = ("priority", "sorted", "round_robin")
 
 
@@ -421,14 +424,24 @@ class Channel(virtual.Channel):
     def get_table(self, exchange: str) -> list[tuple[str, object, str]]:
         """Return the bindings of an exchange."""
         table = []
-        prefix = binding_prefix(exchange)
-        # A removed binding's tube exists until all sessions that declared it have ended.
-        for binding in self._bounded().tubes(after=prefix, only_declared=True):
-            if not binding.tube.startswith(prefix):
-                break
-            routing_key, queue = parse_binding(binding.tube)
+        for tube in self._find_declared(binding_prefix(exchange)):
+            routing_key, queue = parse_binding(tube)
             table.append(self.typeof(exchange).prepare_bind(queue, exchange, routing_key, {}))
         return table
+
+    def _find_declared(self, prefix: str) -> list[str]:
+        """Return the declared tubes whose names start with `prefix`.
+
+        A removed binding's tube exists until all sessions that declared it have ended.
+        """
+        client, limit = self._bounded(), _FIRST_BINDINGS
+        tubes: list[str] = []
+        after: str | None = prefix
+        while after is not None and after.startswith(prefix):
+            page, after = client._call(tube_calls.tubes(True, after, limit))
+            tubes += [stats.tube for stats in page if stats.tube.startswith(prefix)]
+            limit = min(8 * limit, _MAX_BINDINGS)
+        return tubes
 
     def queue_unbind(
         self, queue: str, exchange: str = "", routing_key: str = "", *arguments: Any, **options: Any

@@ -18,6 +18,8 @@ import pytest
 kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
 
 from raftd.client import Client, Refused, TubeFull, Unreachable  # noqa: E402
+from raftd.client.brokers.batches import call_all  # noqa: E402
+from raftd.client.calls import tubes as tube_calls  # noqa: E402
 from raftd.kombu import from_tube, to_tube  # noqa: E402
 from raftd.kombu.transport import _find_url  # noqa: E402
 from raftd.testing.local_cluster import free_ports, wait_for  # noqa: E402
@@ -473,3 +475,17 @@ def test_forked_process_gets_its_own_client(node_url):
 @pytest.mark.parametrize("name", ["celery@host.pidbox", "-a", "a(b)", "ä;b c", "celery"])
 def test_queue_names_are_escaped_reversibly(name):
     assert from_tube(to_tube(name)) == name
+
+
+@pytest.mark.parametrize(("bindings", "max_listed"), [(1, 16), (20, 144)])
+def test_publish_lists_few_unrelated_tubes(connection, raftd, bindings, max_listed):
+    exchange = kombu.Exchange(str(uuid4()), "fanout")
+    queues = [kombu.Queue(str(uuid4()), exchange)(connection) for _ in range(bindings)]
+    for queue in queues:
+        queue.declare()
+    others = [f"unrelated-{exchange.name}-{number}" for number in range(200)]
+    call_all(raftd, [tube_calls.declare(tube, True) for tube in others])
+    with patch.object(tube_calls, "_to_stats", side_effect=tube_calls._to_stats) as listed:
+        connection.Producer().publish("a", exchange=exchange)
+    assert bindings <= listed.call_count <= max_listed
+    assert [raftd.stats(queue.name).ready for queue in queues] == [1] * bindings

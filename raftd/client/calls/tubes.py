@@ -73,14 +73,14 @@ def stats(tube: str) -> Call[Stats | None]:
     )
 
 
-def tubes(only_declared: bool, after: str) -> Call[Page[Stats, str]]:
+def tubes(only_declared: bool, after: str, limit: int = 1_000) -> Call[Page[Stats, str]]:
     after = text("after", after)
 
     def convert(reply: w.TubesFound) -> Page[Stats, str]:
         found = [_to_stats(tube) for tube in reply.tubes if tube.is_declared or not only_declared]
         return found, reply.tubes[-1].name if reply.has_more else None
 
-    return Call(lambda id: w.TubesRequest(id, after), w.TubesFound, convert)
+    return Call(lambda id: w.TubesRequest(id, after, limit), w.TubesFound, convert)
 
 
 def figures(tubes: Iterable[str]) -> list[Call[dict[str, Figures]]]:

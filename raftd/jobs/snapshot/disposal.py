@@ -25,6 +25,7 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
     for by_id in (workflows.members, workflows.parents, workflows.parent_ids):
         yield from by_id.clear_in_steps()
     yield from workflows.former_parent_ids.clear_in_steps()
+    yield from queue.tube_names.clear_in_steps()
     # Tubes and their waiting sessions refer to each other.
     for tubes in _pop_in_steps(queue.tubes):
         for tube in tubes:

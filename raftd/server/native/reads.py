@@ -102,7 +102,7 @@ def _limit(limit: int, maximum: int) -> int:
 
 
 def _select_readable(
-    view: _View, tubes: Iterable[str], read: w.TubesRequest | w.PoliciesRequest
+    view: _View, tubes: Iterable[str], read: w.PoliciesRequest
 ) -> tuple[list[str], bool]:
     """Return the requested page of readable tubes, and whether there are more."""
     readable = view.permissions.readable
@@ -208,9 +208,12 @@ def _find_tube(view: _View, read: w.TubeRequest) -> w.TubesFound:
 
 
 def _find_tubes(view: _View, read: w.TubesRequest) -> w.TubesFound:
-    tubes = view.machine.tubes
-    names, more = _select_readable(view, tubes, read)
-    return w.TubesFound([_describe_tube(tubes[name], view.now_ms) for name in names], more)
+    machine, readable = view.machine, view.permissions.readable
+    limit = _limit(read.limit, MAX_TUBES_LISTED)
+    later = machine.tube_names.from_item(read.after)
+    names = list(islice((n for n in later if n != read.after and n in readable), limit + 1))
+    found = [_describe_tube(machine.tubes[name], view.now_ms) for name in names[:limit]]
+    return w.TubesFound(found, len(names) > limit)
 
 
 def _describe_tube(tube: Tube, now_ms: int) -> w.TubeInfo:
