@@ -9,15 +9,19 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from importlib import import_module
+from io import StringIO
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
+from rich.console import Console
 
 from raftd.cli.main import main
+from raftd.cli.testing import sim_runner
 from raftd.cli.testing.sim_runner import find_detecting_seed, run_seed
 from raftd.errors import CorruptionError
 from raftd.schema import operations
@@ -194,6 +198,16 @@ def test_mutants_are_removed_completely():
         name: [owner.__dict__[attribute] for owner, attribute, _ in patches]
         for name, patches in mutants.MUTANTS.items()
     }
+
+
+@pytest.mark.parametrize("error", ["TypeError('1 argument')", "AttributeError('_number')"])
+def test_outdated_mutant_does_not_count_as_detected(error, monkeypatch):
+    outcome = SimpleNamespace(violation=f"bug: {error}")
+    monkeypatch.setattr(sim_runner, "find_detecting_seed", lambda name, seeds: (1, outcome))
+    monkeypatch.setattr(sim_runner, "_workers", ThreadPoolExecutor)
+    console = Console(file=StringIO(), width=120)
+    assert not sim_runner.run_mutants(["read round reused"], 1, 1, console)
+    assert "does not match the current code" in console.file.getvalue()
 
 
 @pytest.mark.parametrize("seed", ["3", "23"])

@@ -240,8 +240,8 @@ def _minimise(
 
 #: Mutants that the simulator must detect. Tests cover the rest.
 SEED_MUTANTS = [name for name in mutants.MUTANTS if name not in mutants.BY_TESTS]
-#: Marks a violation caused by an outdated mutant, whose method signature no longer matches.
-_OUTDATED = "TypeError("
+#: Mark a violation caused by an outdated mutant: a signature or an attribute no longer matches.
+_OUTDATED = ("TypeError(", "AttributeError(")
 
 
 def run_mutants(names: Sequence[str], max_seeds: int, jobs: int, console: Console) -> bool:
@@ -252,7 +252,7 @@ def run_mutants(names: Sequence[str], max_seeds: int, jobs: int, console: Consol
         futures = {name: pool.submit(find_detecting_seed, name, max_seeds) for name in names}
         for name in track(names, "mutants", console=console, transient=True):
             tried, outcome = futures[name].result()
-            if outcome is None or _OUTDATED in outcome.violation:
+            if outcome is None or any(mark in outcome.violation for mark in _OUTDATED):
                 undetected.append(name)
                 reason = "the mutant does not match the current code" if outcome else "not detected"
                 table.add_row(name, str(tried), f"[red]{reason}[/]")

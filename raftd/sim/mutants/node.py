@@ -139,24 +139,11 @@ def _report_index(done: Any, index: int) -> Any:
     return lambda result, at_index: done(result, max(index, at_index))
 
 
-@mutant("read at the local applied index", Node, "_run_iteration")
+@mutant("read at the local applied index", Reads, "confirmed")
 def _read_at_applied_index(original: Any) -> Any:
-    def run_iteration(self: Node) -> None:
-        def start_round(now_ms: int) -> None:
-            if self.gateway.reads:
-                pending = list(self.gateway.reads.values())
-                self.gateway.reads.clear()
-                reads._number += 1
-                reads.confirmed_rounds.append(
-                    (self.machine.applied_index, reads._number, self.raft.clock_ms() or 0, pending)
-                )
-                reads.confirmed_rounds.sort(key=lambda ready: ready[:2])
-
-        reads: Any = self._reads
-        reads.start_round = start_round
-        original(self)
-
-    return run_iteration
+    return lambda self, state: original(
+        self, msgspec.structs.replace(state, index=self._raft.log.applied_index)
+    )
 
 
 @mutant("interrupted read reports its first index", Reads, "run")
