@@ -205,7 +205,7 @@ class Raft(RaftState):
             case TimeoutNow():
                 election.timeout_now_received(sender, message)
             case ReadIndex() if leader is not None and message.term == self.term:
-                leader.reads.add(sender, message.context)
+                leader.read_index_received(sender, message.context)
             case ReadIndexReply() if message.term == self.term:
                 self.output.reads.append(
                     ReadState(message.context, message.index, message.clock_ms)

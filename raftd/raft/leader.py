@@ -142,6 +142,22 @@ class Leader:
         if progress is not None:
             self.replication.snapshot_reply_received(progress, message)
 
+    def read_index_received(self, sender: int, context: int) -> None:
+        """Handle a follower's read from the current term.
+
+        The request shows that the follower was still in this term after the read began. If both
+        nodes together are a majority, a round could prove no more than that (R21).
+        """
+        raft = self._raft
+        if raft.has_committed_in_term and self._is_majority_with(sender):
+            self._confirm_read(sender, context, raft.log.commit_index)
+            self.replication.notify_commit([sender])  # the follower must apply up to that index
+        else:
+            self.reads.add(sender, context)
+
+    def _is_majority_with(self, peer: int) -> bool:
+        return has_majority(self._raft.membership.voter_sets, (self._raft.node, peer))
+
     def advance_commit(self) -> None:
         """Commit the entries that a majority has on disk (§5.3).
 
@@ -196,11 +212,13 @@ class Leader:
         raft = self._raft
         rounds = {peer: progress.read_round for peer, progress in self.replication.progress.items()}
         rounds[raft.node] = self.reads.round
-        for requester, context, index in self.reads.take_confirmed(
-            raft.membership.voter_sets, rounds
-        ):
-            clock_ms = raft.clock_ms() or 0
-            if requester == raft.node:
-                raft.output.reads.append(ReadState(context, index, clock_ms))
-            else:
-                raft.send(requester, ReadIndexReply(raft.term, context, index, clock_ms))
+        for read in self.reads.take_confirmed(raft.membership.voter_sets, rounds):
+            self._confirm_read(*read)
+
+    def _confirm_read(self, requester: int, context: int, index: int) -> None:
+        raft = self._raft
+        clock_ms = raft.clock_ms() or 0
+        if requester == raft.node:
+            raft.output.reads.append(ReadState(context, index, clock_ms))
+        else:
+            raft.send(requester, ReadIndexReply(raft.term, context, index, clock_ms))

@@ -172,6 +172,7 @@ def test_read_waits_until_read_index_is_applied():
     writer, reader = Client(cluster, cluster.leader), Client(cluster, away)
     reader.read(queries.peek(1))
     assert cluster.run(1_000, lambda: reader.results)
+    cluster.run(10)  # no message is in flight when the partition begins
     cluster.partition({away}, {1, 2, 3} - {away})
     for count in range(1, 11):
         writer.put(b"x")

@@ -15,6 +15,8 @@ from raftd.raft.messages import (
     Entry,
     EntryKind,
     PreVote,
+    ReadIndex,
+    ReadIndexReply,
     RequestVote,
 )
 from raftd.raft.progress import ReplicationState
@@ -462,6 +464,62 @@ def test_r21_delayed_heartbeat_reply_confirms_no_later_read():
         cluster[1].step(sender, AppendEntriesReply(1, True, 1, 0, 0, late[0].read_round, 1, False))
     cluster.settle()
     assert [read.context for read in cluster.peers[1].reads] == [1]
+
+
+def test_r21_follower_and_leader_confirm_a_read_without_a_round():
+    cluster = Cluster(3)
+    cluster.elect(1)
+    index = cluster.put(1, b"x")
+    cluster.tick(HEARTBEAT)
+    cluster.delivered.clear()
+    cluster[2].read_index(7)
+    cluster.settle()
+    assert [(read.context, read.index) for read in cluster.peers[2].reads] == [(7, index)]
+    assert [type(message) for _, _, message in cluster.delivered] == [ReadIndex, ReadIndexReply]
+
+
+def test_r21_reading_follower_learns_the_commit_index_at_once():
+    cluster = Cluster(3)
+    cluster.elect(1)
+    cluster[1].propose([(EntryKind.NOOP, b"")])
+    cluster.settle()
+    assert cluster[2].log.commit_index < cluster[1].log.commit_index
+    cluster[2].read_index(7)
+    cluster.settle()
+    assert cluster[2].log.commit_index == cluster.peers[2].reads[0].index
+
+
+def test_r21_follower_and_leader_in_a_minority_serve_no_read():
+    cluster = Cluster(5)
+    cluster.elect(1)
+    cluster.tick(HEARTBEAT)
+    cluster.filter = lambda sender, to, message: {sender, to} == {1, 2}
+    cluster[2].read_index(7)
+    cluster.tick(2 * HEARTBEAT)
+    assert cluster.peers[2].reads == []
+
+
+def test_r21_read_from_another_term_is_not_confirmed():
+    cluster = Cluster(3)
+    cluster.elect(1)
+    cluster.tick(HEARTBEAT)
+    for term in (cluster[1].term - 1, cluster[1].term + 1):
+        cluster[1].step(2, ReadIndex(term, 7))
+    assert not any(isinstance(message, ReadIndexReply) for _, message in cluster[1].output.send_now)
+
+
+def test_r20_new_leader_serves_no_read_of_a_follower_before_its_first_commit():
+    cluster = Cluster(3, logs={node: entries(1) for node in (1, 2, 3)}, terms={1: 1, 2: 1, 3: 1})
+    cluster.filter = lambda sender, to, message: (
+        not (isinstance(message, AppendEntriesReply) and message.success)
+    )
+    cluster.elect(1)
+    cluster[2].read_index(7)
+    cluster.tick(2 * HEARTBEAT)
+    assert cluster.peers[2].reads == []
+    cluster.filter = lambda sender, to, message: True
+    cluster.tick(2 * HEARTBEAT)
+    assert [(read.context, read.index) for read in cluster.peers[2].reads] == [(7, 2)]
 
 
 def test_r22_isolated_leader_serves_no_read():

@@ -270,6 +270,16 @@ def _read_without_confirmation(original: Any) -> Any:
     )
 
 
+@mutant(
+    "any follower confirms its own read",
+    Leader,
+    "_is_majority_with",
+    focus=Focus({"partition": 12}, {"nodes": 5}),
+)
+def _follower_confirms_its_own_read(original: Any) -> Any:
+    return lambda self, peer: True
+
+
 @mutant("read round reused", PendingReads, "start_round", seed=67)
 def _read_round_reused(original: Any) -> Any:
     def start_round(self: PendingReads, commit_index: int) -> bool:
