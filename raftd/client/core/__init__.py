@@ -4,6 +4,7 @@ The core receives bytes and the current time, and returns the bytes to send. The
 therefore run it unchanged under faults.
 
 Read from the bottom up: `nodes.py` selects a node, `link.py` maintains a connection to it, and
-`requests.py` carries requests and the waits of `waits.py` across connections. `core.py` adds
-reserved jobs and subscriptions, using `reservations.py` and `deletes.py`.
+`requests.py` carries requests and the waits of `waits.py` across connections. `shortcut.py` tells
+it when to move to the leader. `core.py` adds reserved jobs and subscriptions, using
+`reservations.py` and `deletes.py`.
 """

@@ -136,6 +136,10 @@ class Core(Requests):
             or any(subscription.unsent_credit > 0 for subscription in self._subscriptions.values())
         )
 
+    @property
+    def _is_idle(self) -> bool:
+        return not self._subscriptions and super()._is_idle
+
     def tick(self, now_s: float) -> bool:
         if self.is_attached:
             self._touch(

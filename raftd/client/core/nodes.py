@@ -73,6 +73,8 @@ class Nodes:
         self._planned: list[Target] = []  # targets to try before the others
         #: The id of the cluster that announced the learned addresses.
         self.cluster_id = b""
+        #: The leader, if its address is in the URL. Another address may be unreachable.
+        self.leader: Target | None = None
         #: The target of the current connection or of the last attempt.
         self.current = self._given[0]
         #: Starts a lookup without blocking. The driver sets this.
@@ -98,21 +100,28 @@ class Nodes:
         }
         self._member_count = len(members.configuration.addresses)
         self.cluster_id = members.configuration.cluster_id
+        leader = members.configuration.addresses.get(members.leader)
+        target = Target(leader.host, leader.client) if leader else None
+        self.leader = target if target in self._given else None
         self._refresh(now_s)
 
-    def plan_move(self, tried: set[Target]) -> bool:
-        """Plan an attempt at a target that is not in `tried`, and add it. Return False if there is
-        no such target.
+    def plan_move_to(self, target: Target) -> None:
+        """Plan an attempt at `target`.
 
         If the attempt fails, the client returns to the current node before its session expires.
         """
+        self._planned = [target, self.current]
+
+    def plan_move(self, tried: set[Target]) -> bool:
+        """Plan an attempt at a target that is not in `tried`, and add it. Return False if there is
+        no such target."""
         # The address in the URL may be a load balancer that leads to another node the next time.
         last_resort = self.current if not tried and self._member_count > 1 else None
         untried = (target for target in self._rotation if target not in {*tried, self.current})
         if (target := next(untried, last_resort)) is None:
             return False
         tried |= {target, self.current}
-        self._planned = [target, self.current]
+        self.plan_move_to(target)
         return True
 
     def expects_targets(self, now_s: float) -> bool:

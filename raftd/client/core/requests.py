@@ -23,6 +23,7 @@ import msgspec
 
 from raftd.client.core.link import Link
 from raftd.client.core.nodes import Nodes, Target
+from raftd.client.core.shortcut import Shortcut
 from raftd.client.core.waits import PendingWaits
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import (
@@ -162,6 +163,7 @@ class Requests(ABC):
         self._waiting: dict[int, _PendingOperation] = {}
         self._reads: dict[int, _PendingRead] = {}
         self._job_waits = PendingWaits()
+        self._shortcut = Shortcut()
         self.is_closed = False
         #: Number of session resumptions.
         self.resumed = 0
@@ -244,7 +246,7 @@ class Requests(ABC):
             if isinstance(error, UnknownUser) and not self.nodes.current.ip:
                 self._fail_unsent_requests(NotAuthorized(str(error)))
             return False
-        if self._decide_to_move(now_s):
+        if self._decide_to_move(now_s) or self._decide_on_shortcut():
             return False
         self._send(now_s)
         return True
@@ -267,6 +269,8 @@ class Requests(ABC):
                 return True
             if isinstance(reply, r.Jobs) and isinstance(pending.operation, operations.Reserve):
                 self._jobs_reserved(reply.jobs, now_s)
+            elif isinstance(reply, r.InsertedMany):
+                self._count_put(reply, now_s)
             pending.done(_convert_rejection(reply))
         elif (read := self._reads.pop(id, None)) is not None:
             read.done(_convert_rejection(reply))
@@ -312,6 +316,26 @@ class Requests(ABC):
         for pending in self._remove_unsent(lambda pending: pending.tried is not None):
             pending.done(Draining(rejection.text))
         return False
+
+    @property
+    def _is_idle(self) -> bool:
+        """Whether the session has nothing that a move to another node would delay."""
+        return not self._has_timers
+
+    def _count_put(self, reply: r.InsertedMany, now_s: float) -> None:
+        is_counted = reply.count == 1 and not reply.is_repeat and self._is_idle
+        if is_counted and self._shortcut.put_acknowledged(reply.first):
+            self._link.request_members(now_s)
+
+    def _decide_on_shortcut(self) -> bool:
+        """Return True to move to the leader, or back."""
+        if self._link.awaits_members or not self._is_idle:
+            return False
+        if (target := self._shortcut.choose(self.nodes)) is None:
+            return False
+        self.nodes.plan_move_to(target)
+        self._link.problem = f"this client is moving to {format_address(target.host, target.port)}"
+        return True
 
     def _fail_unsent_requests(self, error: RaftdError) -> None:
         """Fail all reads and waits, and all operations that cannot have taken effect."""

@@ -28,7 +28,7 @@ class FakeNode:
         addresses = {n: MemberAddress(host, 1, port) for n, (host, port) in enumerate(members, 1)}
         configuration = Configuration(cluster_id, tuple(addresses), addresses=addresses)
         self._members = w.Members("c", 1, True, configuration, 1, 1)
-        self._job = job
+        self.job = job
         self._decoder = FrameDecoder()
 
     def answer(self, data):
@@ -40,7 +40,7 @@ class FakeNode:
             return w.encode_hello(w.AttachedHello("c", 1, 99, 1, 2, 0, 5_000, 15_000))
         request = w.decode_request(body)
         is_put = isinstance(request, w.OperationRequest)
-        reply = r.InsertedMany(self._job, 1, False) if is_put else w.Done()
+        reply = r.InsertedMany(self.job, 1, False) if is_put else w.Done()
         if isinstance(request, w.MembersRequest):
             reply = self._members
         return w.encode_response(w.Answer(request.id, 1, reply))
