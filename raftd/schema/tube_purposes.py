@@ -23,6 +23,11 @@ def find_purpose(tube: str) -> Purpose:
     return "bindings" if tube.startswith(BINDING_TUBE_PREFIX) else "jobs"
 
 
+def is_chord_tube(tube: str) -> bool:
+    """Return whether `tube` holds the state of a single chord."""
+    return tube.startswith(RESULT_TUBE_PREFIX) and _CHORD in tube
+
+
 def is_needed_by_chord(tube: str, key: str, body_bytes: int) -> bool:
     """Return whether to pin a value from a client that does not set `Put.is_pinned`.
 

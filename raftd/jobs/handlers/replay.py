@@ -16,8 +16,9 @@ from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r
-from raftd.schema.levels import REPLAYS_LEVEL, UNIQUE_LEVEL
+from raftd.schema.levels import REPLAYS_LEVEL, UNIQUE_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.operations import Clear, Replay, Selection
+from raftd.schema.tube_purposes import is_chord_tube
 
 
 def is_selected(queue: Queue, selection: Selection, job: Job) -> bool:
@@ -93,7 +94,9 @@ def clear(queue: Queue, session: AnySession, operation: Clear) -> r.Replayed:
         lambda job: job.tube is tube and job.state is JobState[state.upper()],
         lambda job: type(job_operations.delete(queue, session, job.id)) is r.Deleted,
     )
-    _record(queue, session, f"clear-{state}", tube.name, after, reply)
+    # Each chord clears its tube when it ends. These records would displace all others.
+    if queue.level < VERSION_0_4_LEVEL or not is_chord_tube(tube.name):
+        _record(queue, session, f"clear-{state}", tube.name, after, reply)
     return reply
 
 

@@ -794,6 +794,23 @@ def test_a_tube_is_cleared_in_one_state():
     ]
 
 
+@pytest.mark.parametrize(
+    ("tube", "level", "records"),
+    [
+        ("results;celery;chord-unlock-1", 9, 0),
+        ("results;celery;chord-unlock-1", 8, 1),
+        ("results;celery", 9, 1),
+        ("chord-unlock-1", 9, 1),
+    ],
+)
+def test_the_end_of_a_chord_is_not_audited(tube, level, records):
+    queue = Policies()
+    queue.machine.level = level
+    queue.do(c.Put(1, 1, 60_000, 60_000, b"", tube))
+    assert cleared(queue, tube, "delayed").done == 1
+    assert len(queue.machine.access.tube_audit_records) == records
+
+
 def test_clearing_a_large_tube_is_bounded():
     queue = Policies()
     for _ in range(5):
