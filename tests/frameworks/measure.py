@@ -1,15 +1,18 @@
 """Compare brokers of Celery: `python -m tests.frameworks.measure [BROKER ...]`.
 
+With `--results [BROKER ...]`, measure only results and chords, in alternating rounds.
+
 Requires redis-server, rabbitmq-server and `pip install redis`.
 """
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -26,6 +29,7 @@ from raftd.bench.servers.raftd import RaftdServer
 from raftd.testing.local_cluster import free_ports, wait_for
 
 TASKS, ROUNDS, DELAYED, DELAY_S, WAIT_S = 1_000, 3, 100, 2, 240
+RESULT_ROUNDS = 5
 
 
 def record(due_s):
@@ -99,8 +103,8 @@ def run_worker(url):
             worker.running[0].wait(WAIT_S)
 
 
-def measure_results(task):
-    """Measure the time from sending a task or a chord to receiving its result."""
+def measure_results(task, size=TASKS):
+    """Return the median time from sending a task to its result, and the time of a chord, in ms."""
 
     def time_ms(signature):
         started_s = time.monotonic()
@@ -108,10 +112,33 @@ def measure_results(task):
         return 1000 * (time.monotonic() - started_s)
 
     times = [time_ms(task.s(number)) for number in range(DELAYED)]
-    print(f"  result after {median(times):.1f} ms (median), at most {max(times):.0f} ms")
-    for _ in range(ROUNDS):
-        header = [task.s(number) for number in range(TASKS)]
-        print(f"  chord of {TASKS} tasks in {time_ms(chord(header, task.s())) / 1000:.1f} s")
+    return median(times), time_ms(chord([task.s(number) for number in range(size)], task.s()))
+
+
+def compare_results(names):
+    """Print the median and range of each broker's times, and their ratio to the last broker's."""
+    tasks, rounds = {}, {name: [] for name in names}
+    with ExitStack() as stack:
+        for name in names:
+            directory = Path(stack.enter_context(TemporaryDirectory()))
+            url, _, _ = stack.enter_context(BROKERS[name](directory))
+            stack.enter_context(run_worker(url))
+            app = stack.enter_context(create_app(url)[0])
+            app.connection().ensure_connection(timeout=WAIT_S).release()
+            tasks[name] = app.tasks["echo"]
+            measure_results(tasks[name], size=10)  # warm up
+        for _ in range(RESULT_ROUNDS):
+            for name, task in tasks.items():
+                task.app.set_current()
+                rounds[name].append(measure_results(task))
+                gc.collect()  # a result contacts Redis when it is freed
+    for index, title in enumerate(["from delay() to the result", f"chord of {TASKS} tasks"]):
+        print(title)
+        reference = median(times[index] for times in rounds[names[-1]])
+        for name in names:
+            ms = [times[index] for times in rounds[name]]
+            spread = f"{min(ms):.1f} to {max(ms):.1f}"
+            print(f"  {name}: {median(ms):.1f} ms ({spread}), ratio {median(ms) / reference:.2f}")
 
 
 def measure(url, pids, restart):
@@ -135,8 +162,6 @@ def measure(url, pids, restart):
                     time.sleep(0.03)
                 late = [1000 * late_s for late_s in wait(TASKS + DELAYED)[TASKS:]]
                 print(f"  late by {min(late):.0f} to {max(late):.0f} ms, median {median(late):.0f}")
-                if app.conf.result_backend:
-                    measure_results(app.tasks["echo"])
     send()
     for pid in pids:
         # Kill the whole process group, because RabbitMQ runs under a wrapper script.
@@ -155,6 +180,8 @@ if __name__ == "__main__":
     if sys.argv[1:2] == ["--worker"]:
         options = ["--concurrency=2", "--without-mingle", "--without-gossip"]
         create_app(sys.argv[2])[0].worker_main(["worker", *options])
+    elif sys.argv[1:2] == ["--results"]:
+        compare_results(sys.argv[2:] or ["raftd", "redis"])
     else:
         for name in sys.argv[1:] or BROKERS:
             print(name)
