@@ -16,7 +16,7 @@ from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.result import GroupResult, ResultSet, allow_join_result, result_from_tuple
-from kombu.utils.encoding import ensure_bytes
+from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from kombu.utils.functional import LRUCache
 
 from raftd.celery import endings, signals  # noqa: F401 - `signals` marks follow-up puts
@@ -153,6 +153,27 @@ class RaftdBackend(KeyValueStoreBackend):
             return None
 
     # -- values -------------------------------------------------------------------------------
+
+    def _store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: str | None = None,
+        request: Any = None,
+        **options: Any,
+    ) -> Any:
+        """Store a task's first state, if it is a success, without reading the previous state."""
+        if state != states.SUCCESS or self.app.conf.task_track_started:
+            return super()._store_result(task_id, result, state, traceback, request, **options)
+        meta = self._get_result_meta(result, state, traceback, request)
+        value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
+        values, key = self._values, self._to_key(task_id)
+        if not self._persist(partial(values.add, key, value, self.expires or None)):
+            super()._store_result(task_id, result, state, traceback, request, **options)
+        # An earlier try can have stored the value without waking its readers.
+        self._persist(partial(values.announce, key))
+        return result
 
     def get(self, key: bytes) -> bytes | None:
         return self._persist(partial(self._values.get, key.decode()))

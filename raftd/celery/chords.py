@@ -74,8 +74,7 @@ class ChordState:
             # An earlier attempt may have failed.
             self._members.set(member, outcome, self._ttl_s, is_pinned=True)
         # Count first: a member extends the chord before it finishes.
-        count = self._members.count()
-        size = self._values.get(self._size_key)
+        count, size = self._members.count_and_get(self._values, self._size_key)
         if size is not None and count >= int(size) and count >= int(size) + self._added.count():
             own_claim = f"{uuid4()} {member}".encode()
             self._values.add(self._claim_key, own_claim, self._ttl_s, is_pinned=True)

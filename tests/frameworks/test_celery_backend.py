@@ -14,7 +14,8 @@ celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raf
 from celery.app.task import Context  # noqa: E402
 
 from raftd.celery.chords import ChordState  # noqa: E402
-from raftd.client import Refused, ResultGone  # noqa: E402
+from raftd.client import Client, Refused, ResultGone  # noqa: E402
+from raftd.client.brokers import store  # noqa: E402
 from raftd.client.brokers.attempts import TaskAttempt, current_attempt  # noqa: E402
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
 from raftd.client.core.core import Core  # noqa: E402
@@ -61,6 +62,29 @@ def start_chord(app, size, body=None):
 def finish(app, *requests):
     for request in requests:
         app.backend.mark_as_done(request.id, request.args[0], request)
+
+
+def test_result_and_chord_member_need_few_round_trips(app):
+    _, (first, second, _) = start_chord(app, 3)
+    second.chord = None
+    for request, expected in [(first, 4), (second, 2)]:
+        with (
+            patch.object(Client, "_call", autospec=True, side_effect=Client._call) as single,
+            patch.object(store, "call_all", side_effect=store.call_all) as batch,
+        ):
+            finish(app, request)
+        assert single.call_count + batch.call_count == expected
+
+
+def test_success_wakes_readers_that_an_earlier_try_has_left_waiting(app, raftd):
+    id = str(uuid4())
+    signal = {"tube": "results;celery", "unique": f"signal celery-task-meta-{id}"}
+    with pytest.raises(celery.exceptions.TimeoutError):
+        app.AsyncResult(id).get(timeout=0.2)
+    with patch.object(store.ResultStore, "announce", side_effect=Killed), pytest.raises(Killed):
+        app.backend.mark_as_done(id, 1)
+    app.backend.mark_as_done(id, 2)
+    assert (raftd.peek(**signal), app.AsyncResult(id).result) == (None, 1)
 
 
 def test_states_results_and_tracebacks_are_stored(app):
@@ -199,6 +223,7 @@ def test_only_values_of_unfinished_work_are_pinned(app, monkeypatch):
         ("size", True),
         (f"celery-task-meta-{member.id}", True),
         ("extra", True),
+        (f"celery-task-meta-{member.id}", False),  # finds the earlier state
         (f"celery-task-meta-{member.id}", False),
         ("0", True),
         ("celery-task-meta-extra", False),

@@ -33,7 +33,8 @@ def call_all(client: ThreadDriver, calls: Sequence[Call[Any]], until_s: float = 
         batch = calls[start : start + BATCH_SIZE]
         with client._lock:
             for index, call in enumerate(batch, start):
-                client._start_call(call, partial(reply_received, index))
+                client._queue_call(call, partial(reply_received, index))
+            client._flush()  # in one write, the calls share a commit or a read round
         for _ in batch:
             try:
                 index, reply = replies.get(timeout=min(max(0, until_s - monotonic()), TIMEOUT_MAX))

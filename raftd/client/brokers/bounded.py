@@ -27,8 +27,8 @@ class BoundedClient(Client):
         self._limit_s = timeout_s
         self._lock, self._new_queue = client._lock, client._new_queue
 
-    def _start_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
-        self._client._start_call(self._bound(call), done)
+    def _queue_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
+        self._client._queue_call(self._bound(call), done)
 
     def _flush(self) -> None:
         self._client._flush()

@@ -34,7 +34,9 @@ from raftd.client.brokers.batches import BATCH_SIZE, call_all
 from raftd.client.brokers.links import Ending, ResultLinks
 from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
 from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.base import Call
+from raftd.client.core.requests import ignore
 from raftd.client.errors import CONNECTION_ERRORS, NotFound, RaftdError, ResultGone, TimedOut
 from raftd.client.results import JobInfo, UniquePutResult
 from raftd.schema.search import Search
@@ -118,6 +120,16 @@ class ResultStore:
         call = _put(self._tube, to_unique(key), value, ttl, is_pinned=is_pinned)
         return self._client._call(call).is_new
 
+    def announce(self, key: str) -> None:
+        """Wake the readers of a final value that `add` has stored, and remove its link."""
+        uniques = _signal(key), to_unique(key, "link")
+        signal, link = self._call_all([job_calls.peek_unique(self._tube, u) for u in uniques])
+        if signal is not None:
+            self._client.delete_many([job.id for job in (signal, link) if job is not None])
+        elif link is not None:
+            with self._client._lock:
+                self._client._start_call(job_calls.delete_many([link.id])[0], ignore)
+
     def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
         return self._client._call(_read(self._tube, key, raise_if_evicted))
 
@@ -148,6 +160,13 @@ class ResultStore:
         """Return the number of values in a store that has no waiting readers."""
         stats = self._client.stats(self._tube)
         return 0 if stats is None else stats.delayed
+
+    def count_and_get(self, other: ResultStore, key: str) -> tuple[int, bytes | None]:
+        """Return `count()` and `other.get(key)` in one round trip."""
+        stats, value = self._call_all(
+            [tube_calls.stats(self._tube), _read(other._tube, key, False)]
+        )
+        return 0 if stats is None else stats.delayed, value
 
     def values(self, count: int) -> list[bytes]:
         """Return the oldest `count` values of a store that has no waiting readers."""

@@ -154,6 +154,11 @@ class Driver(ABC):
 
     def _start_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Start a call. `done` receives the reply, or the error."""
+        self._queue_call(call, done)
+        self._flush()
+
+    def _queue_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
+        """Prepare a call for the next `_flush`."""
         now_s, operation, reservation = self._now_s, call.operation, call.reservation
         max_wait_s = inf if call.wait_s is None else call.wait_s
         deadline_s = now_s + self._timeout_s + max_wait_s
@@ -172,7 +177,6 @@ class Driver(ABC):
             done(r.UnchangedJobs([]))
         else:
             self.core.finish(reservation, operation, now_s, deadline_s, done)
-        self._flush()
 
     def _submit(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Start a call without waiting for it. `done` receives the reply, and must not block."""
