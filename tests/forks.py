@@ -207,7 +207,7 @@ if __name__ == "__main__":
     import raftd.server.runtime.log_format
     import raftd.server.tls
     import raftd.tap  # noqa: F401
-    from raftd.cli.backups import encryption
+    from raftd.backups import encryption
     from raftd.cli.main import main
     from raftd.common import passwords
     from raftd.daemon import service

@@ -32,6 +32,7 @@ _RULES: dict[str, tuple[str, bool]] = {
     **dict.fromkeys(("client.deferred", "client.drivers.twisted"), (f"client {_CLIENT}", True)),
     **dict.fromkeys(("work", "celery", "dramatiq", "kombu", "taskiq"), ("client", False)),
     "moving": (f"client {_CLIENT}", False),
+    "backups": (f"client.admin_connection config {_NODE}", False),
     "server": (f"client config pki {_NODE}", True),
     "web": (f"server config {_NODE}", True),
     "daemon": (f"web server config {_NODE}", True),
@@ -41,7 +42,10 @@ _RULES: dict[str, tuple[str, bool]] = {
     "testing": ("client work pki.authority wire.client schema", False),
     "chaos": (f"testing sim client {_NODE}", True),
     "bench": (f"testing chaos client {_NODE}", True),
-    "cli": (f"bench chaos sim testing work moving client config pki web.auth.csrf {_NODE}", True),
+    "cli": (
+        f"backups bench chaos sim testing work moving client config pki web.auth.csrf {_NODE}",
+        True,
+    ),
     "cli.cluster.serve": ("daemon.options tap", False),
     "django": ("client work", False),
     "django.management": ("django client work cli.queue.work cli.support.diagnostics", False),
@@ -100,6 +104,22 @@ def test_brokers_import_only_the_client(module):
         for imported in find_imports(path):
             is_allowed = is_in(imported, "raftd.client") or is_in(imported, module)
             assert is_allowed or not is_in(imported, "raftd")
+
+
+@pytest.mark.parametrize("module", [module for module in MODULES if is_in(module, "raftd.backups")])
+def test_backups_do_not_parse_options_or_print(module):
+    path = MODULES[module]
+    assert not {imported.split(".")[0] for imported in find_imports(path)} & {"click", "rich"}
+    assert not re.search(r"\bprint\(", path.read_text())
+
+
+def test_commands_do_not_encrypt_backups_or_write_stored_formats():
+    forbidden = {"raftd.jobs.snapshot.write", "raftd.storage.log", "raftd.storage.vote"}
+    for module, path in MODULES.items():
+        if is_in(module, "raftd.cli.backups") or is_in(module, "raftd.cli.offline"):
+            for imported in find_imports(path):
+                assert imported not in forbidden, f"{module} imports {imported}"
+                assert not is_in(imported, "cryptography"), f"{module} imports {imported}"
 
 
 @pytest.mark.parametrize("module", MODULES)

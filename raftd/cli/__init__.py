@@ -1,13 +1,13 @@
 """The `raftd` command.
 
-A command parses its arguments, calls the client library or reads files, and prints the result. It
-contains no rules of the queue. The packages group the commands by topic:
+A command parses its arguments, calls another package, and prints the result. It contains no rules
+of the queue and no stored formats. The packages group the commands by topic:
 
 - `jobs`: putting, reserving, finding and changing jobs
 - `queue`: tubes, schedules, workers, the console, import and export
 - `cluster`: running a node, status, members, the leader and scrubs
 - `security`: users, tokens, grants, the audit log and certificates
-- `backups`: backup and restore, with encryption and rotation
+- `backups`: backup and restore
 - `offline`: inspection and repair of a data directory
 - `testing`: benchmarks, the simulator, fault tests and the demo
 - `support`: shared options, argument types, output and errors, but no commands

@@ -7,7 +7,7 @@ from io import BytesIO
 
 import pytest
 
-from raftd.cli.backups.encryption import encrypt
+from raftd.backups.encryption import encrypt
 from raftd.cli.backups.passphrase import read_passphrase
 from raftd.cli.support.values import read_secret
 from raftd.client.credentials import CredentialFiles, parse_credentials
@@ -126,7 +126,7 @@ def test_token_stays_valid_while_its_file_is_rewritten(tmp_path):
 @pytest.mark.parametrize("line", [b"\xef\xbb\xbfsecret", b"\xff\xfes\0e\0", b"\x80\x81"])
 def test_passphrase_of_an_earlier_backup_remains_valid(line, tmp_path, monkeypatch):
     """Earlier versions used all bytes of the first line."""
-    monkeypatch.setattr("raftd.cli.backups.encryption._SCRYPT_N", 2)
+    monkeypatch.setattr("raftd.backups.encryption._SCRYPT_N", 2)
     (tmp_path / "passphrase").write_bytes(line + b"\n")
     (tmp_path / "earlier").write_bytes(b"".join(encrypt([b"x"], line)))
     passphrase, backup = str(tmp_path / "passphrase"), str(tmp_path / "earlier")

@@ -17,7 +17,7 @@ from twisted.internet import reactor
 from twisted.internet.threads import deferToThread
 
 from raftd import config
-from raftd.cli.backups import backup_file
+from raftd.backups.restore import restore
 from raftd.cli.main import main
 from raftd.client import Client
 from raftd.client.brokers.store import ResultStore
@@ -310,7 +310,7 @@ async def test_a_backup_is_restored_with_all_data(version, name):
     passphrase = PASSPHRASE.encode() if name == "encrypted" else None
     shutil.rmtree(version.directory / "data")
     target = str(version.directory / "data/1")
-    backup_file.restore(str(backup), target, 1, None, version.address, lambda *_: None, passphrase)
+    restore(str(backup), target, 1, None, version.address, lambda *_: None, passphrase)
     jobs = {
         request: reply[1]
         for request, reply in version.replies.items()

@@ -1,1 +1,1 @@
-"""`raftd backup` and `raftd restore`, and the files that they write and read."""
+"""`raftd backup` and `raftd restore`. The implementation is in `raftd/backups/`."""

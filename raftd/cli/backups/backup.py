@@ -15,7 +15,7 @@ from raftd.cli.support.values import is_specified
 from raftd.errors import CommandRefused
 
 if TYPE_CHECKING:
-    from raftd.cli.backups.rotation import Backup
+    from raftd.backups.rotation import Backup
 
 #: The exit status after a backup of a running cluster that lacks jobs.
 _INCOMPLETE_STATUS = 3
@@ -67,8 +67,8 @@ def backup(
     With --directory, back up a stopped node's data directory instead. Use this if the cluster has
     lost its majority.
     """
-    from raftd.cli.backups import backup_file
-    from raftd.cli.backups.rotation import add_backup
+    from raftd.backups import create
+    from raftd.backups.rotation import add_backup
 
     if offline is not None and (is_specified("url") or is_specified("config")):
         raise click.UsageError("--directory cannot be combined with --url or --config")
@@ -80,11 +80,11 @@ def backup(
     def write(file: str) -> Backup:
         passphrase = read_passphrase(passphrase_file)
         if offline is not None:
-            return backup_file.back_up_directory(
+            return create.back_up_directory(
                 offline.rstrip("/"), file, warn, passphrase, drop_damaged_jobs
             )
         with progress_bar("copying", in_bytes=True) as progress:
-            return backup_file.back_up(cluster, file, keep is not None, progress, warn, passphrase)
+            return create.back_up(cluster, file, keep is not None, progress, warn, passphrase)
 
     path, (meta, is_complete) = (
         (path, write(path)) if keep is None else add_backup(path, keep, write)

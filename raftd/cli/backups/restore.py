@@ -38,7 +38,7 @@ def restore(
     that were valid at the time of the backup, even if they have been revoked since. The command
     lists these tokens.
     """
-    from raftd.cli.backups import backup_file
+    from raftd.backups.restore import restore as restore_backup
     from raftd.config import choose_node, load
 
     loaded = load(config, data)
@@ -48,7 +48,7 @@ def restore(
     passphrase = read_passphrase(passphrase_file, file)
     warnings: list[str] = []
     with progress_bar("reading", in_bytes=True) as progress:
-        meta = backup_file.restore(
+        meta = restore_backup(
             file,
             target,
             id,

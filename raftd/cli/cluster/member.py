@@ -10,16 +10,12 @@ from typing import Any
 
 import click
 
-from raftd.cli.support.cluster_options import (
-    ClusterClient,
-    admin_options,
-    check_node_is_stopped,
-    check_reply,
-)
+from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
 from raftd.cli.support.output import build_table, create_console, json_object, print_json
 from raftd.cli.support.values import ID, Callback, Decorator, Number
 from raftd.client.admin_connection import NoReply
 from raftd.common.addresses import SLOTS, format_address
+from raftd.common.peer_port import check_node_is_stopped
 from raftd.errors import CommandRefused, RaftdError
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration
@@ -291,7 +287,7 @@ def member_replace(
             )
         address = configuration.addresses.get(old)
         if not is_replaced and address is not None and (address.host, address.peer) == (host, peer):
-            check_node_is_stopped(address)
+            check_node_is_stopped(address.host, address.peer)
             _remove_member(old, cluster)
             is_replaced = True
         cluster.request(AddMemberRequest(1, new, host, peer, client), Done)

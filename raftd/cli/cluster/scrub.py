@@ -13,9 +13,7 @@ from raftd.cli.support.cluster_options import ClusterClient, admin_options, chec
 from raftd.cli.support.diagnostics import print_error
 from raftd.cli.support.output import (
     JsonFormat,
-    Progress,
     build_table,
-    describe_jobs,
     format_size,
     json_rows,
     print_rows,
@@ -26,6 +24,7 @@ from raftd.client.admin_connection import AdminConnection
 from raftd.client.core.nodes import find_client_addresses
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
+from raftd.common.reporting import Progress, describe_jobs
 from raftd.errors import CommandRefused, RaftdError
 from raftd.raft.admin_results import AdminOutcome
 from raftd.wire.client import (

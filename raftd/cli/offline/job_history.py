@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from raftd.cli.backups.log_replay import apply_entries, discard_bodies, load_snapshot
+from raftd.backups.log_replay import apply_entries, discard_bodies, load_snapshot
 from raftd.cli.jobs.job_report import HistoryEvent, JobReport
 from raftd.cli.offline.log_dump import decode_commands, describe, find_jobs
 from raftd.cli.support.job_output import format_children, format_headers

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from raftd.cli.support.diagnostics import print_error
 from raftd.cli.support.directory_options import data_directory, open_file_system
 from raftd.cli.support.output import JsonFormat, json_rows, stream_rows
 
@@ -23,7 +24,7 @@ def log_list(directory: str) -> None:
 
     Exit with status 1 if a file is damaged or missing.
     """
-    from raftd.cli.offline.log_verify import show
+    from raftd.cli.offline.log_list import show
 
     raise SystemExit(0 if show(open_file_system(), directory) else 1)
 
@@ -35,9 +36,14 @@ def log_verify(directory: str) -> None:
 
     Exit with status 1 if a file is damaged or missing.
     """
-    from raftd.cli.offline.log_verify import verify
+    from raftd.backups.verify import verify_directory
 
-    raise SystemExit(0 if verify(open_file_system(), directory) else 1)
+    results, problems = verify_directory(open_file_system(), directory)
+    for line in results:
+        click.echo(line)
+    for line in problems:
+        print_error(line)
+    raise SystemExit(1 if problems else 0)
 
 
 @log.command("dump", short_help="Print the log entries.")

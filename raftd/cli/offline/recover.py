@@ -44,7 +44,7 @@ def recover(
     directory, and keeps the old directory next to the new one. Use it if too few nodes remain to
     form a majority. Jobs stored only on other nodes are lost.
     """
-    from raftd.cli.offline import recover_directory as recovery
+    from raftd.backups import recover as recovery
 
     if accept_tail and new_cluster:
         raise click.UsageError("--new-cluster and --accept-tail cannot be combined")
@@ -60,8 +60,8 @@ def recover(
 def _create_new_cluster(
     config: str | None, node: str | None, data: str | None, drops_damaged_jobs: bool
 ) -> None:
-    from raftd.cli.backups.backup_file import check_directory
-    from raftd.cli.offline import recover_directory as recovery
+    from raftd.backups import recover as recovery
+    from raftd.backups.data_directory import check_directory
     from raftd.config import load
     from raftd.storage.filesystem import RealFileSystem
     from raftd.storage.inspect import read_log

@@ -13,7 +13,7 @@ import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.moved_jobs import report_moved_jobs
-from raftd.cli.support.values import check_does_not_exist
+from raftd.common.new_files import check_does_not_exist
 from raftd.errors import CommandRefused
 
 

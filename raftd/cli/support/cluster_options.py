@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 from contextlib import ExitStack, suppress
 from functools import cached_property, wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
@@ -20,7 +19,6 @@ from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
 from raftd.common.addresses import format_address
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.raft.admin_results import AdminOutcome
-from raftd.raft.messages import MemberAddress
 from raftd.wire.client import Failed, Request
 
 if TYPE_CHECKING:
@@ -237,16 +235,3 @@ def _read_url(path: str) -> str:
         }
     query = f"?{urlencode(parameters, safe='/')}" if parameters else ""
     return f"{SECURE_SCHEME if is_secure else SCHEME}{','.join(hosts)}{query}"
-
-
-def check_node_is_stopped(address: MemberAddress) -> None:
-    """Raise CommandRefused if a process is listening on the node's peer port.
-
-    A running node would write to the restored directory, even if its old directory was renamed.
-    """
-    listener = (address.host, address.peer)
-    with suppress(OSError), socket.create_connection(listener, timeout=1.0):
-        raise CommandRefused(
-            f"the node's peer address {format_address(*listener)} is in use: "
-            "if the node is running, stop it first. Nothing was changed"
-        )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
@@ -45,6 +44,7 @@ def find_directory(config: str | None, node: str | None, data: str | None) -> st
 
     Without a configuration, `node` can be omitted if there is only one data directory.
     """
+    from raftd.backups.data_directory import list_nodes
     from raftd.config import choose_node, load
     from raftd.storage.slot_directories import SlotDirectories
 
@@ -65,11 +65,6 @@ def find_directory(config: str | None, node: str | None, data: str | None) -> st
     if chosen not in nodes:
         raise ConfigError(f"{parent}/{chosen} is not a raftd data directory")
     return f"{parent}/{chosen}"
-
-
-def list_nodes(parent: str) -> list[str]:
-    """Return the ids of the nodes that have a data directory in `parent`."""
-    return sorted(filter(str.isdigit, os.listdir(parent))) if os.path.isdir(parent) else []
 
 
 def open_file_system() -> FileSystem:

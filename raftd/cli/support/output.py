@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import groupby
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
@@ -15,6 +14,7 @@ import msgspec
 
 from raftd.cli.support.values import Callback, Decorator
 from raftd.client.admin_connection import printable
+from raftd.common.reporting import Progress
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 _PIPE_WIDTH = 10_000
 #: Characters that msgspec does not escape, and that may not be printable.
 _BEYOND_PRINTABLE_ASCII = re.compile(r"[^\x00-\x7e]")
-#: Called with the amount of completed work and the total, which is None if it is unknown.
-Progress = Callable[[int, int | None], None]
 
 #: Option for commands that print a single object.
 json_object = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -104,15 +102,6 @@ def format_size(count: float) -> str:
             return f"{count:.0f} {unit}" if unit == "B" or count >= 10 else f"{count:.1f} {unit}"
         count /= 1000
     return f"{count:.1f} TB"
-
-
-def describe_jobs(ids: Collection[int]) -> str:
-    """Return text such as "job 4" or "jobs 4, 7-20"."""
-    ranges = []
-    for _, group in groupby(enumerate(sorted(ids)), lambda pair: pair[1] - pair[0]):
-        first, *rest = (id for _, id in group)
-        ranges.append(f"{first}-{rest[-1]}" if rest else str(first))
-    return f"{'job' if len(ids) == 1 else 'jobs'} {', '.join(ranges)}"
 
 
 def printable_text(text: str) -> str:

@@ -17,7 +17,7 @@ from raftd.errors import NoReply
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.wire import client as w
-from tests.cli.offline.harness import invoke
+from tests.backups.harness import invoke
 
 CLEAN = w.ScrubStatus(False, 5_000, 5_000, 0, 0, 0, 0, [])
 RUNNING = replace(CLEAN, is_running=True, read_bytes=100)

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.cli.backups.backup_file import restore
-from raftd.cli.offline.recover_directory import create_new_cluster
+from raftd.backups.recover import create_new_cluster
+from raftd.backups.restore import restore
 from raftd.raft.messages import MemberAddress
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.cli.harness import RAFTD, run

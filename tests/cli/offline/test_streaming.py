@@ -9,7 +9,7 @@ import pytest
 
 from raftd.cli.offline import log_dump
 from raftd.cli.support.directory_options import open_file_system
-from tests.cli.offline.harness import invoke, memory_below, write_entries, write_jobs
+from tests.backups.harness import invoke, memory_below, write_entries, write_jobs
 from tests.storage.harness import entry
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.cli.backups.directory_state import DirectoryState
-from raftd.cli.backups.new_directory import find_warnings
+from raftd.backups.directory_state import DirectoryState
+from raftd.backups.new_directory import find_warnings
 from raftd.cli.offline.job_history import history
 from raftd.raft.membership import encode
 from raftd.raft.messages import Configuration, Entry, EntryKind
@@ -13,7 +13,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.storage.filesystem import RealFileSystem
-from tests.cli.offline.harness import invoke, write_entries
+from tests.backups.harness import invoke, write_entries
 from tests.jobs.harness import JOB, NOW, Policies
 
 OPERATIONS = [

@@ -9,8 +9,8 @@ from pathlib import Path
 from raftd.client import Client
 from raftd.client.admin_connection import AdminConnection
 from raftd.wire.client import BackupReply, BackupRequest
+from tests.backups.harness import body
 from tests.cli.harness import run
-from tests.cli.offline.harness import body
 from tests.processes.secure import SecureCluster
 
 #: Enough for a body file that the next snapshot does not merge with another.

@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 from raftd.testing.local_cluster import wait_for
+from tests.backups.harness import body
 from tests.cli.harness import run
-from tests.cli.offline.harness import body
 from tests.processes.harness import ProcessCluster
 
 pytestmark = pytest.mark.load

@@ -10,9 +10,9 @@ from operator import itemgetter
 
 import pytest
 
-from raftd.cli.backups.encryption import is_encrypted
+from raftd.backups.encryption import is_encrypted
 from raftd.testing.local_cluster import wait_for
-from tests.cli.offline.harness import BODY_BYTES, read_jobs
+from tests.backups.harness import BODY_BYTES, read_jobs
 from tests.processes.storage.filled_cluster import JOBS, FilledCluster
 
 pytestmark = pytest.mark.load

@@ -7,17 +7,18 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from raftd.cli.backups.backup_file import lock_directory, read_body_file
-from raftd.cli.backups.damaged_bodies import describe_damage
-from raftd.cli.backups.directory_state import DirectoryState
-from raftd.cli.backups.new_directory import (
+from raftd.backups.backup_file import read_body_file
+from raftd.backups.damaged_bodies import describe_damage
+from raftd.backups.data_directory import lock_directory
+from raftd.backups.directory_state import DirectoryState
+from raftd.backups.new_directory import (
     building_directory,
     check_is_replaceable,
     find_warnings,
     write_file,
     write_state,
 )
-from raftd.cli.support.cluster_options import check_node_is_stopped
+from raftd.common.peer_port import check_node_is_stopped
 from raftd.raft.messages import MemberAddress
 from raftd.raft.ready import NO_BASE
 from raftd.storage.bodies import BodyFile, body_path
@@ -59,7 +60,7 @@ def create_new_cluster(
     suffix = os.urandom(4).hex()
     kept, new = f"{directory}.before-{suffix}", f"{directory}.new-{suffix}"
     with lock_directory(fs, directory), building_directory(new):
-        check_node_is_stopped(address)
+        check_node_is_stopped(address.host, address.peer)
         log = read_log(fs, directory)
         _warn_if_outdated(log, warn)
         state = DirectoryState(directory, log, fs, f"{new}/bodies")

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from raftd.cli.backups.backup_file import back_up_directory, restore
-from raftd.cli.backups.scratch_files import ScratchFiles
-from raftd.cli.offline.recover_directory import create_new_cluster
-from raftd.cli.support.output import describe_jobs
+from raftd.backups.create import back_up_directory
+from raftd.backups.recover import create_new_cluster
+from raftd.backups.restore import restore
+from raftd.backups.scratch_files import ScratchFiles
+from raftd.common.reporting import describe_jobs
 from raftd.limits import Limits
 from raftd.raft.messages import Entry, EntryKind
 from raftd.schema import commands as c
@@ -20,7 +21,7 @@ from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader
 from raftd.testing.local_cluster import free_ports
-from tests.cli.offline.harness import (
+from tests.backups.harness import (
     BODY_BYTES,
     body,
     find_file,
@@ -42,8 +43,8 @@ JOBS = {id: body(id) for id in range(1, 26)}
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
     limits = Limits(resident_body_bytes=FILE_JOBS * BODY_BYTES)
-    monkeypatch.setattr("raftd.cli.backups.saved_state.LIMITS", limits)
-    monkeypatch.setattr("raftd.cli.backups.encryption._SCRYPT_N", 2)
+    monkeypatch.setattr("raftd.backups.saved_state.LIMITS", limits)
+    monkeypatch.setattr("raftd.backups.encryption._SCRYPT_N", 2)
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
     monkeypatch.setattr(os, "fdatasync", lambda descriptor: None)
 
@@ -83,7 +84,7 @@ def data(tmp_path):
 def test_backup_of_a_long_log_is_written_and_restored_in_bounded_memory(
     tmp_path, monkeypatch, is_encrypted
 ):
-    monkeypatch.setattr("raftd.cli.backups.backup_file._COPY_BYTES", 100_000)
+    monkeypatch.setattr("raftd.backups.backup_file.COPY_BYTES", 100_000)
     passphrase = b"secret" if is_encrypted else None
     write_jobs(tmp_path / "data/1", 155)
     before, backup, new = list_files(tmp_path / "data"), str(tmp_path / "backup"), tmp_path / "new"

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
+from typing import Protocol, TypeVar
 
 import msgspec
 
-from raftd.cli.backups.saved_state import SavedState
-from raftd.cli.support.cluster_options import ClusterClient
-from raftd.cli.support.output import describe_jobs
+from raftd.backups.backup_file import locate_body_files
+from raftd.backups.saved_state import SavedState
+from raftd.client.admin_connection import AdminConnection
+from raftd.common.reporting import describe_jobs
 from raftd.errors import CommandRefused, RaftdError
 from raftd.jobs.model import StoredBody
 from raftd.jobs.snapshot.read import Loader
@@ -25,6 +27,7 @@ from raftd.wire.client import (
     Chunk,
     ChunkRequest,
     JobFound,
+    Request,
 )
 
 #: The name of a served backup in error messages.
@@ -34,6 +37,24 @@ SERVED_PATH = "the node's backup"
 _RETRY_S, _RETRY_INTERVAL_S = 10.0, 0.2
 #: Seconds between the reads that make the node keep the backup, which it does for a minute.
 _KEEP_ALIVE_S = 10.0
+_T = TypeVar("_T")
+
+
+class BackupSource(Protocol):
+    """A running cluster, with a connection to one of its nodes."""
+
+    #: The path of the cluster's configuration file, if it is known.
+    config: str | None
+
+    @property
+    def connection(self) -> AdminConnection:
+        """The connection to the current node."""
+
+    def request(self, request: Request, reply_type: type[_T]) -> _T:
+        """Send a request to the current node and return its reply. Raises RaftdError."""
+
+    def use_next_node(self) -> bool:
+        """Connect to the next reachable node. Return whether there is one."""
 
 
 class ServedBackup(RealFileSystem):
@@ -42,7 +63,7 @@ class ServedBackup(RealFileSystem):
     The constructor and the reads raise RaftdError.
     """
 
-    def __init__(self, cluster: ClusterClient) -> None:
+    def __init__(self, cluster: BackupSource) -> None:
         self._cluster = cluster
         self._reply = cluster.request(BackupRequest(1), BackupReply)
         self._chunk_offset, self._chunk = 0, b""
@@ -91,14 +112,6 @@ class ServedBackup(RealFileSystem):
         self.keep_alive()
         job = self._cluster.request(BackupJobRequest(3, id), JobFound).job
         return job.body if job is not None else b""
-
-
-def locate_body_files(size_bytes: int, meta: Meta) -> Iterator[tuple[BodyFile, int]]:
-    """Yield the body files of a backup of `size_bytes`, with their offsets."""
-    start = size_bytes - meta.body_bytes
-    for file in meta.body_files:
-        yield file, start
-        start += file.size_bytes
 
 
 class ServedState(SavedState):

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from random import SystemRandom
 from zlib import crc32
 
-from raftd.cli.backups.damaged_bodies import read_bodies
-from raftd.cli.support.output import describe_jobs
+from raftd.backups.damaged_bodies import read_bodies
+from raftd.common.reporting import describe_jobs
 from raftd.jobs import reservations
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobEventKind, StoredBody

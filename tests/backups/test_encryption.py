@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftd.cli.backups import encryption
-from raftd.cli.backups.encryption import EncryptedFiles, encrypt, is_encrypted
+from raftd.backups import encryption
+from raftd.backups.encryption import EncryptedFiles, encrypt, is_encrypted
 from raftd.errors import CommandRefused
 
 CHUNK = 64 << 10

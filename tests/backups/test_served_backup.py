@@ -8,15 +8,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftd.cli.backups import served_backup
-from raftd.cli.backups.backup_file import back_up, back_up_directory, restore
-from raftd.cli.backups.disk_space import BackupSpace
-from raftd.cli.backups.rotation import list_backups
+from raftd.backups import served_backup
+from raftd.backups.create import back_up, back_up_directory
+from raftd.backups.disk_space import BackupSpace
+from raftd.backups.restore import restore
+from raftd.backups.rotation import list_backups
 from raftd.errors import CommandRefused, NoReply
 from raftd.limits import Limits
 from raftd.storage.filesystem import RealFileSystem
 from raftd.wire import client as w
-from tests.cli.offline.harness import (
+from tests.backups.harness import (
     BODY_BYTES,
     body,
     free_address,
@@ -74,9 +75,10 @@ class Cluster:
 @pytest.fixture
 def cluster(tmp_path_factory, monkeypatch):
     limits = Limits(resident_body_bytes=10 * BODY_BYTES)
-    monkeypatch.setattr("raftd.cli.backups.saved_state.LIMITS", limits)
-    monkeypatch.setattr("raftd.cli.backups.backup_file._COPY_BYTES", 100_000)
-    monkeypatch.setattr("raftd.cli.backups.encryption._SCRYPT_N", 2)
+    monkeypatch.setattr("raftd.backups.saved_state.LIMITS", limits)
+    monkeypatch.setattr("raftd.backups.backup_file.COPY_BYTES", 100_000)
+    monkeypatch.setattr("raftd.backups.create.COPY_BYTES", 100_000)
+    monkeypatch.setattr("raftd.backups.encryption._SCRYPT_N", 2)
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
     monkeypatch.setattr(os, "fdatasync", lambda descriptor: None)
     source = tmp_path_factory.mktemp("source")

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.cli.backups.rotation import Backup, add_backup
+from raftd.backups.rotation import Backup, add_backup
 from raftd.errors import CommandRefused
 from raftd.raft.messages import Configuration
 from raftd.storage.filesystem import RealFileSystem

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.cli.backups.damaged_bodies import read_body
-from raftd.cli.backups.log_replay import replay
-from raftd.cli.backups.saved_state import SavedState
-from raftd.cli.support.output import describe_jobs
+from raftd.backups.damaged_bodies import read_body
+from raftd.backups.log_replay import replay
+from raftd.backups.saved_state import SavedState
+from raftd.common.reporting import describe_jobs
 from raftd.errors import CommandRefused, TooOld
 from raftd.jobs.model import StoredBody
 from raftd.schema.levels import FEATURE_LEVEL

@@ -12,8 +12,8 @@ from random import SystemRandom
 
 import msgspec
 
-from raftd.cli.support.output import describe_jobs
 from raftd.common.passwords import hash_token, new_token
+from raftd.common.reporting import describe_jobs
 from raftd.errors import CommandRefused
 from raftd.jobs.auth.users import Token
 from raftd.jobs.machine import StateMachine

@@ -1,16 +1,13 @@
-"""`raftd log list` and `raftd log verify`: integrity checks for a data directory."""
+"""`raftd log list`: the table of the files in a data directory."""
 
 from __future__ import annotations
 
-import click
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raftd.cli.backups.damaged_bodies import describe_damage, describe_file
-from raftd.cli.support.diagnostics import print_error
+from raftd.backups.verify import find_start_problems
 from raftd.cli.support.output import build_table, create_console, format_size
 from raftd.common.console_width import ensure_width
-from raftd.errors import CorruptionError
 from raftd.storage.bodies import body_path
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import (
@@ -21,7 +18,6 @@ from raftd.storage.inspect import (
     find_segments,
     find_snapshots,
     read_consistently,
-    read_log,
 )
 
 
@@ -61,21 +57,12 @@ def _build_overview(fs: FileSystem, directory: str) -> tuple[bool, RenderableTyp
         is_intact = is_intact and segment.is_intact
         rows.append(_segment_row(segment))
     if is_intact:
-        problems = _find_start_problems(fs, directory)
+        problems = find_start_problems(fs, directory)
     headings = ("file", "size", "entries", "first", "last", "terms", "")
     table = build_table(headings, rows, right=("size", "entries", "first", "last"))
     return is_intact and not problems, Group(
         header, table, *(Text(problem, style="red") for problem in problems)
     )
-
-
-def _find_start_problems(fs: FileSystem, directory: str) -> list[str]:
-    """Return a description of the damage that would prevent the node from starting, if any."""
-    try:
-        read_log(fs, directory)
-    except CorruptionError as damage:
-        return [str(damage)]
-    return []
 
 
 def _snapshot_row(snapshot: SnapshotReport) -> list[object]:
@@ -92,54 +79,3 @@ def _segment_row(segment: SegmentReport) -> list[object]:
     size = format_size(segment.size_bytes)
     problem = Text(segment.problem, style="" if segment.is_intact else "red")
     return [f"log/{segment.name}", size, segment.entry_count, first, last, span, problem]
-
-
-def verify(fs: FileSystem, directory: str) -> bool:
-    """Read all files and print the results. Return whether all files exist and are undamaged."""
-    results, problems = read_consistently(
-        fs, directory, lambda: _verify(fs, directory), lambda result: not result[1]
-    )
-    for line in results:
-        click.echo(line)
-    for line in problems:
-        print_error(line)
-    return not problems
-
-
-def _verify(fs: FileSystem, directory: str) -> tuple[list[str], list[str]]:
-    """Return a line for each undamaged file, and a line for each problem."""
-    identity, problems = find_identity(fs, directory)
-    problems = [f"{directory}: {problem}" for problem in problems]
-    if identity is None:
-        return [], problems
-    results, meta = [], None
-    for snapshot in find_snapshots(fs, directory, verify=True):
-        meta = snapshot.meta
-        if snapshot.problem:
-            problems.append(snapshot.problem)
-        elif snapshot.snapshot is not None:
-            results.append(
-                f"snap/{snapshot.name}: OK, {snapshot.size_bytes} bytes, "
-                f"state at entry {snapshot.snapshot.index}"
-            )
-    damaged_files = []
-    for file, is_intact in find_body_files(fs, directory, meta, verify=True):
-        if is_intact:
-            results.append(f"{body_path('bodies', file.number)}: OK, {file.size_bytes} bytes")
-        else:
-            damaged_files.append(file)
-    for segment in find_segments(fs, directory, identity.first_segment):
-        if not segment.is_intact:
-            problems.append(f"{directory}/log/{segment.name}: {segment.problem}")
-        else:
-            note = f"; {segment.problem}" if segment.problem else ""
-            results.append(
-                f"log/{segment.name}: OK, {segment.size_bytes} bytes, "
-                f"{segment.entry_count} entries{note}"
-            )
-    problems = problems or _find_start_problems(fs, directory)
-    if problems:  # the affected jobs are unknown without an intact log and snapshot
-        problems += [describe_file(fs, directory, file) for file in damaged_files]
-    elif damaged_files:
-        problems += describe_damage(fs, directory, read_log(fs, directory), damaged_files)
-    return results, problems

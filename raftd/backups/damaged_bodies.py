@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 
-from raftd.cli.backups.log_replay import discard_bodies, replay
-from raftd.cli.support.output import describe_jobs
+from raftd.backups.log_replay import discard_bodies, replay
+from raftd.common.reporting import describe_jobs
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, StoredBody
 from raftd.node.bodies.reader import is_content

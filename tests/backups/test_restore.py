@@ -8,9 +8,9 @@ import time
 import pytest
 from click.testing import CliRunner
 
-from raftd.cli.backups.backup_file import restore
+from raftd.backups.recover import create_new_cluster
+from raftd.backups.restore import restore
 from raftd.cli.main import main
-from raftd.cli.offline.recover_directory import create_new_cluster
 from raftd.common.passwords import hash_token
 from raftd.errors import CommandRefused, RaftdError
 from raftd.jobs.machine import StateMachine

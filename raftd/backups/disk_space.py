@@ -9,8 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from raftd.cli.backups.rotation import list_backups, select_removable
-from raftd.cli.support.cluster_options import ClusterClient
+from raftd.backups.rotation import list_backups, select_removable
+from raftd.backups.served_backup import BackupSource
 from raftd.config import load
 from raftd.errors import CommandRefused
 from raftd.limits import LIMITS, MIN_STORED_BODY_BYTES
@@ -37,7 +37,7 @@ class BackupSpace:
     """
 
     def __init__(
-        self, cluster: ClusterClient, directory: str, rotates: bool, warn: Callable[[str], None]
+        self, cluster: BackupSource, directory: str, rotates: bool, warn: Callable[[str], None]
     ) -> None:
         self._fs = RealFileSystem()
         self._cluster = cluster
