@@ -292,7 +292,10 @@ class Raft(RaftState):
         """Start installing a complete, verified snapshot received from the leader.
 
         Until `installed` is called, this node does not campaign, append entries or apply entries
-        (R30). Return False if the snapshot is obsolete or cannot be installed now.
+        (R30). The installation replaces the log and the state, so it would discard entries that
+        were acknowledged or applied in the meantime.
+
+        Return False if the snapshot is obsolete or cannot be installed now.
         """
         if self.is_installing:
             return False
@@ -370,6 +373,8 @@ class Raft(RaftState):
         """Become leader and append the first entry of the new term.
 
         Entries from earlier terms are committed only together with an entry from this term (R9).
+        Without this first entry, they would stay uncommitted, and reads would wait (R20), until a
+        client writes.
         """
         assert self.voted_for == self.node, "a leader has voted for itself (I1)"
         self._leader = Leader(self)

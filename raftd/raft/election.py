@@ -199,7 +199,9 @@ class Election:
         """Return whether to ignore messages from `candidate`, including their terms.
 
         A node in contact with its leader ignores all candidates except the leader itself (R5). A
-        node whose removal has been committed is always ignored (R27).
+        node whose removal has been committed is always ignored (R27). Otherwise a node that has
+        lost only its own link to the leader, or that no longer receives heartbeats because it was
+        removed, could depose a working leader again and again.
         """
         raft = self._raft
         if raft.membership.is_removed(candidate, raft.log.commit_index):
@@ -211,12 +213,16 @@ class Election:
         granted = message.term > raft.term and raft.log.is_up_to_date(
             message.last_log_index, message.last_log_term
         )
+        # R4: the term and the vote stay unchanged. Otherwise a pre-candidate that cannot win would
+        # still raise the terms of other nodes, and so depose their leader.
         raft.send(sender, PreVoteReply(message.term if granted else raft.term, granted))
 
     def request_vote_received(self, sender: int, message: RequestVote) -> None:
         raft = self._raft
         if message.term > raft.term:
-            raft.adopt_term(message.term, f"node {sender} is a candidate in a higher term")  # R3
+            # R3: adopt the term even if the vote is then refused. Otherwise a candidate with a
+            # stale log could stay ahead in terms, and refuse its vote to every node that can win.
+            raft.adopt_term(message.term, f"node {sender} is a candidate in a higher term")
         granted = (
             message.term == raft.term
             and raft.role is Role.FOLLOWER
@@ -231,4 +237,6 @@ class Election:
                 raft.writes.is_hard_state_new = True
         output = raft.output
         reply = RequestVoteReply(raft.term, granted, raft.uncertain, raft.clock_ms(), raft.wall_ms)
+        # R1: a vote is sent only once it is durable. Otherwise this node could restart, forget the
+        # vote, and help to elect a second leader in the same term.
         (output.send_after_persist if granted else output.send_now).append((sender, reply))

@@ -40,7 +40,10 @@ class Follower:
     def append_entries_received(self, sender: int, message: AppendEntries) -> None:
         raft = self._raft
         if message.term < raft.term:
-            self._refuse(sender, message)  # R8: the reply contains the higher term
+            # R8: the higher term in the reply makes the sender step down. Without it, this node
+            # could stay cut off: it rejects the leader's entries, and the other voters ignore its
+            # campaigns while they have a leader (R5).
+            self._refuse(sender, message)
             return
         self._accept_leader(sender, message.term)
         self.is_leader_confirmed = True
@@ -56,21 +59,26 @@ class Follower:
         prev = message.prev_log_index
         if prev < 0 or not is_valid_sequence(prev, message.entries):
             return  # a correct node never sends this
-        # The logs match up to the commit index, even if the entry was purged locally (R16).
+        # R16: the logs match up to the commit index, even if the entry was purged locally. A
+        # refusal would make the leader search backward for a match that it can never find.
         if prev > log.commit_index and log.term_at(prev) != message.prev_log_term:
             self._refuse(sender, message)
             return
         if raft.room.is_limited and not self._has_room(message):
+            # R37: refuse the entries before the disk is full. A failed write would stop this node
+            # (R17), and without its reserve it could not write the snapshot that frees the log.
             log.commit_to(min(message.leader_commit, prev))
             reply = self._reply(False, prev, message.read_round, prev, message.prev_log_term)
-            raft.send(sender, replace(reply, is_low_on_disk=True))  # R37
+            raft.send(sender, replace(reply, is_low_on_disk=True))
             return
         appended = log.merge(message.entries)
         if appended:
             raft.membership.truncated(appended[0].index)
             raft.membership.appended(appended)
         last_new = prev + len(message.entries)
-        log.commit_to(min(message.leader_commit, last_new))  # R11
+        # R11: this message confirms the log only up to `last_new`. Later entries may come from a
+        # deposed leader; committing them would apply commands that the cluster has replaced.
+        log.commit_to(min(message.leader_commit, last_new))
         index = max(last_new, min(log.commit_index, log.durable_index))
         if not message.entries:
             # The reply to a heartbeat does not wait for the disk, so it acknowledges only durable
@@ -103,7 +111,10 @@ class Follower:
             raft.send(leader, self._reply(True, index, read_round))
 
     def _refuse(self, sender: int, message: AppendEntries) -> None:
-        """Refuse an AppendEntries and report the last index at which the logs may match (R13)."""
+        """Refuse an AppendEntries and report the last index at which the logs may match (R13).
+
+        Without this hint, the leader would need a round trip for each entry that differs.
+        """
         log, prev = self._raft.log, message.prev_log_index
         hint_index = log.find_conflict_by_term(message.prev_log_term, prev)
         hint_term = log.term_at(hint_index) or 0
@@ -129,8 +140,9 @@ class Follower:
     def install_snapshot_received(self, sender: int, message: InstallSnapshot) -> None:
         raft, snapshot = self._raft, message.snapshot
         if message.term < raft.term:
+            # R8: as for AppendEntries, the higher term in the reply makes the sender step down.
             reply = InstallSnapshotReply(raft.term, snapshot.index, 0, raft.incarnation)
-            raft.send(sender, reply)  # R8
+            raft.send(sender, reply)
             return
         self._accept_leader(sender, message.term)
         raft.leader_index = max(raft.leader_index, snapshot.index)
@@ -140,5 +152,7 @@ class Follower:
         if snapshot.index <= raft.log.commit_index:
             self.acknowledge(sender)
             return
-        # R31: a chunk does not change the commit index.
+        # R31: a chunk does not change the commit index. The transfer may still fail, and this node
+        # would then count entries as committed that it lacks, or that differ from the leader's.
+
         raft.output.chunks.append((sender, message))

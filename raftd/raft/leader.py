@@ -42,8 +42,10 @@ class Leader:
 
     def propose(self, proposals: Sequence[tuple[EntryKind, bytes]]) -> int:
         """Append entries and return the index of the last one. Raises Overloaded (R19)."""
+        # R32: new entries would keep the target behind, so it could not win its election.
         if successor := self.leadership.successor:
             raise Overloaded(f"leadership is being transferred to node {successor}")
+        # R19: without a limit, a leader that cannot commit would fill its memory with proposals.
         if uncommitted := self.uncommitted_bytes:
             size = sum(len(data) + ENTRY_OVERHEAD_BYTES for _, data in proposals)
             if uncommitted + size > self._raft.config.limits.uncommitted_bytes:
@@ -104,7 +106,9 @@ class Leader:
         if raft.elapsed_ticks >= raft.election_ticks:
             raft.elapsed_ticks = 0
             active = self.replication.take_active_peers()
-            if not has_majority(raft.membership.voter_sets, active | {raft.node}):  # R7
+            # R7: a leader without a majority can commit nothing. If it stayed, its clients would
+            # keep waiting, and the followers that it still reaches would ignore candidates (R5).
+            if not has_majority(raft.membership.voter_sets, active | {raft.node}):
                 raft.become(
                     Role.FOLLOWER, 0, "no contact with a majority within the election timeout"
                 )
@@ -161,7 +165,9 @@ class Leader:
     def advance_commit(self) -> None:
         """Commit the entries that a majority has on disk (§5.3).
 
-        Only entries from the current term are committed by counting replicas (§5.4.2, R9).
+        Only entries from the current term are committed by counting replicas (§5.4.2, R9). An older
+        entry can be on a majority and still be overwritten, by a candidate whose last entry has a
+        higher term (figure 8 of the paper).
         """
         raft, log = self._raft, self._raft.log
         match_indexes = {raft.node: log.durable_index}

@@ -175,7 +175,9 @@ class Log:
     def merge(self, entries: Sequence[Entry]) -> Sequence[Entry]:
         """Append the entries that are missing, and return them.
 
-        Existing entries are skipped. The log is truncated only on a term conflict (R10).
+        Existing entries are skipped. The log is truncated only on a term conflict (R10). Otherwise
+        a delayed message could remove later entries that this node has already acknowledged, and
+        that the leader has committed for that reason.
         """
         if entries and entries[0].index == self.last_index + 1:  # the common case
             self.append(entries)
@@ -193,7 +195,11 @@ class Log:
         return ()
 
     def _truncate(self, index: int) -> None:
-        """Remove entry `index` and all later ones, and exclude them from pending writes (R14)."""
+        """Remove entry `index` and all later ones, and exclude them from pending writes (R14).
+
+        Otherwise the completion of an earlier write would mark their replacements as durable, and
+        this node would acknowledge entries that a crash can still lose.
+        """
         if index <= self.commit_index:
             raise AssertionError(
                 f"cannot truncate committed entry {index} (commit index {self.commit_index})"
@@ -224,7 +230,9 @@ class Log:
         """Record that all writes up to `number` are durable.
 
         Completions may arrive late, repeatedly or out of order. `durable_index` never decreases
-        (R15), and never includes entries that were truncated in the meantime (R14).
+        (R15), and never includes entries that were truncated in the meantime (R14). Otherwise
+        this node could wait for a write that has completed, or acknowledge entries that are not on
+        disk.
         """
         while self._writes and self._writes[0][0] <= number:
             if (index := self._writes.popleft()[1]) > self.durable_index:

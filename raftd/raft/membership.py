@@ -3,7 +3,8 @@
 A configuration takes effect when it is appended, and is undone if its entry is truncated (R24).
 Changing the voters first creates a joint configuration, in which the old and the new voters are
 counted separately (R25). Once that is committed, the leader appends the configuration with only the
-new voters. Learners receive the log but do not vote (R26).
+new voters. Learners receive the log but do not vote (R26). Otherwise a new node with an empty log
+would enlarge the quorum, and could block commits until it has caught up.
 """
 
 from __future__ import annotations
@@ -147,7 +148,9 @@ def add_learner(configuration: Configuration, node: int, address: MemberAddress)
             AdminOutcome.INVALID,
             f"invalid node address {address.host!a}:{address.peer} (client port {address.client})",
         )
-    if node in configuration.removed:  # R28
+    # R28: a node with a reused id would lack the votes and entries of its predecessor. It could
+    # vote twice in one term, or be counted for entries that it never stored.
+    if node in configuration.removed:
         raise AdminRefused(
             AdminOutcome.ID_USED_BEFORE,
             f"node {node} has been removed from the cluster, and its id cannot be used again",

@@ -99,7 +99,8 @@ class Progress:
     """The replication progress of a follower.
 
     `match_index` is always less than `next_index`, and never decreases unless the term or the
-    follower's incarnation changes (R12).
+    follower's incarnation changes (R12). Otherwise a delayed reply would make the leader resend
+    entries that the follower has, or send it a snapshot that it does not need.
     """
 
     def __init__(self, next_index: int, limits: Limits) -> None:
@@ -204,8 +205,9 @@ class Progress:
         """Record that the follower's log is durable up to `index`.
 
         Return whether `match_index` advanced. Any acknowledgement ends the PROBE state, even if the
-        follower was already up to date (R33). A snapshot transfer ends when the follower has all
-        entries before `first_index`, the start of the leader's log (R30).
+        follower was already up to date (R33); otherwise it would stay limited to one message at a
+        time. A snapshot transfer ends when the follower has all entries before `first_index`, the
+        start of the leader's log (R30).
         """
         has_advanced = index > self.match_index
         if has_advanced:

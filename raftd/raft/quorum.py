@@ -1,7 +1,9 @@
 """Majorities and election results.
 
 The voters of a cluster are a set of node ids. A joint configuration has two sets, the old and the
-new voters, which are counted separately (R25). All votes and replicas are counted here.
+new voters, which are counted separately (R25). With a single count, a candidate could win without a
+majority of the old voters, which could elect a second leader in the same term. All votes and
+replicas are counted here.
 
 **Uncertain log tails.** A node whose last log batch was corrupted may have lost entries that it had
 acknowledged. Its vote does not count towards an ordinary majority, because the candidate may lack

@@ -6,7 +6,8 @@ that this node was still the leader after the read was requested.
 Confirmations are counted in rounds. Every AppendEntries contains the current round number, which
 the reply echoes. The number only increases, so a late reply cannot confirm a newer read (R21).
 A follower's request counts as its confirmation, so with three voters it needs no round
-(`Leader.read_index_received`). There are no leases: reads do not depend on clocks (R22).
+(`Leader.read_index_received`). There are no leases: reads do not depend on clocks (R22). With a
+lease, a deposed leader whose clock was slow or paused would serve stale reads.
 """
 
 from __future__ import annotations

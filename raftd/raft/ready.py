@@ -19,8 +19,11 @@ class Role(Enum):
 class HardState(msgspec.Struct, frozen=True):
     """The state that must survive a crash, in addition to the log.
 
-    It is written as one record (R1). `voted_for` is 0 if the node has not voted. `uncertain` marks
-    an uncertain log tail (see `quorum.py`).
+    It is written as one record (R1). Otherwise a crash between two writes could pair a term with
+    the vote of another term, and the node could vote twice.
+
+    `voted_for` is 0 if the node has not voted. `uncertain` marks an uncertain log tail (see
+    `quorum.py`).
     """
 
     term: int = 0

@@ -180,11 +180,15 @@ class Leadership:
         """
         raft = self._raft
         self._check_no_transfer()
+        # R23: until then, another node may hold an uncommitted change from an earlier term and
+        # still be elected. The majorities of that change and of this one might not overlap.
         if not raft.has_committed_in_term:
             raise AdminRefused(
                 AdminOutcome.LEADER_NOT_READY,
                 "the new leader has not committed an entry yet; try again",
             )
+        # R24: only the majorities of consecutive configurations are certain to overlap. With two
+        # changes in progress, nodes that are two configurations apart could elect two leaders.
         if raft.membership.latest.outgoing or raft.membership.index > raft.log.commit_index:
             raise AdminRefused(
                 AdminOutcome.CHANGE_IN_PROGRESS,
@@ -228,7 +232,9 @@ class Leadership:
     def commit_advanced(self) -> None:
         """Leave a committed joint configuration (R25).
 
-        If this node's own removal has been committed, prepare to step down (R27).
+        If this node's own removal has been committed, prepare to step down (R27). If it stepped
+        down earlier, it might hold the only copy of the final configuration, and so block the
+        election of the other nodes.
         """
         raft = self._raft
         if raft.membership.index > raft.log.commit_index:

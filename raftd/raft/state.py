@@ -102,7 +102,8 @@ class RaftState:
     def has_committed_in_term(self) -> bool:
         """Whether this leader has committed an entry in its term.
 
-        Until then it serves no reads (R20).
+        Until then it serves no reads (R20). Its commit index may still be behind that of the
+        previous leader, so a read could miss an acknowledged write.
         """
         return self.is_leader and self.log.commit_index >= self.first_index_in_term
 
@@ -133,7 +134,11 @@ class RaftState:
         self.is_leader = role is Role.LEADER
 
     def adopt_term(self, term: int, reason: str) -> None:
-        """Adopt a higher term and clear the vote. Adopting a term does not grant a vote (R2)."""
+        """Adopt a higher term and clear the vote. Adopting a term does not grant a vote (R2).
+
+        Otherwise the sender would get the vote without the check of its log, and could be elected
+        although it lacks committed entries.
+        """
         self.set_vote(term, 0)
         # R14: entries from an earlier leader may be replaced before they are written, so they must
         # not be acknowledged.
@@ -154,7 +159,8 @@ class RaftState:
     def commit_snapshot(self, snapshot: Snapshot) -> None:
         """Commit all entries up to the last one in the leader's snapshot (R29).
 
-        Do nothing if this log does not have that entry.
+        Do nothing if this log does not have that entry. If it has, the snapshot is not needed, and
+        installing it would discard later entries that this node may have acknowledged.
         """
         if self.log.term_at(snapshot.index) == snapshot.term:
             self.log.commit_to(snapshot.index)
