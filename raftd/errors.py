@@ -11,9 +11,7 @@ import msgspec
 UNDECODABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 #: Advice shown when a damaged data directory prevents startup.
-ADVICE = (
-    "Do not restore an older copy of the directory; see `raftd docs operations troubleshooting`"
-)
+ADVICE = "Do not restore an older copy of the directory; see `raftd docs troubleshooting`"
 
 
 class RaftdError(Exception):

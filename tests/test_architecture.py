@@ -249,7 +249,7 @@ def test_code_does_not_compare_messages(module):
     assert module in MAY_COMPARE_TEXTS or not find_compared_texts(MODULES[module])
 
 
-RULES_PAGE = (ROOT / "docs/rules.md").read_text()
+RULES_PAGE = (ROOT / "docs/reference/rules.md").read_text()
 RULES, INVARIANTS = (
     sorted(map(int, re.findall(rf"^- \*\*{letter}(\d+)\*\*: ", RULES_PAGE, re.MULTILINE)))
     for letter in "RI"
@@ -279,7 +279,7 @@ def test_each_invariant_has_a_checker():
 
 
 def test_documents_refer_only_to_files_that_exist():
-    pages = [*(ROOT / "docs").glob("*.md"), *ROOT.glob("*.md")]
+    pages = [*(ROOT / "docs").rglob("*.md"), *ROOT.glob("*.md")]
     text = "\n".join(path.read_text() for path in pages)
     for path in re.findall(r"`((?:raftd|tests|docs|conf)/[\w/.-]+\.\w+)`", text):
         assert (ROOT / path).exists(), path

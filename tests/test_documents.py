@@ -5,14 +5,14 @@ from __future__ import annotations
 import ast
 import re
 
-from raftd.cli.docs import find_pages, read_section
+from raftd.cli.docs import find_pages, read_section, split_sections
 from tests.paths import ROOT
 from tests.released.versions import RELEASED
 
 TREES = ("raftd", "docs", "conf", "twisted_plugins")
 #: The path of a document, then the title of a section in it: "docs/http.md: Errors".
-_SECTION = re.compile(r"(docs/[a-z-]+\.md)(?:: |, )([A-Z][\w ,-]*?)(?=[).;:\"'`]|$)", re.M)
-_LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
+_SECTION = re.compile(r"(docs/[a-z/-]+\.md)(?:: |, )([A-Z][\w ,-]*?)(?=[).;:\"'`]|$)", re.M)
+_LINK = re.compile(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)")
 
 
 def texts() -> dict[str, str]:
@@ -35,14 +35,18 @@ def test_references_to_sections_are_valid():
 
 
 def test_links_between_documents_are_valid():
-    wrong = [
-        f"{name}: {target}"
-        for name, text in texts().items()
-        if name.endswith(".md")
-        for target in _LINK.findall(text)
-        if not ((ROOT / name).parent / target).exists()
-    ]
+    wrong = []
+    for name, text in texts().items():
+        for target, anchor in _LINK.findall(text) if name.endswith(".md") else ():
+            path = (ROOT / name).parent / target if target else ROOT / name
+            if not path.exists() or (anchor and anchor not in split_sections(path.read_text())):
+                wrong.append(f"{name}: {target}#{anchor}")
     assert not wrong
+
+
+def test_pages_outside_the_reference_are_short():
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]
+    assert [page.name for page in pages if len(page.read_text().split()) > 2500] == []
 
 
 def test_messages_do_not_refer_to_files_of_the_checkout():
@@ -64,7 +68,7 @@ def test_references_to_the_installed_manual_are_valid():
     references = re.findall(r"`raftd docs ([a-z-]+) ?([a-z -]*)`", "".join(texts().values()))
     assert len(references) > 10
     for page, section in references:
-        assert read_section(pages[page].read_text(), section)
+        assert read_section(page, section) in pages[page].read_text(), f"{page} {section} has moved"
 
 
 def test_pages_for_users_cite_feature_levels_only_for_upgrades():
@@ -72,14 +76,12 @@ def test_pages_for_users_cite_feature_levels_only_for_upgrades():
     wrong = []
     for name, path in find_pages().items():
         text = path.read_text()
-        if name == "operations":
-            text = text.replace(read_section(text, "upgrade"), "")
-        if name not in internal:
+        if name not in (*internal, "upgrades"):
             wrong += [f"{name}: {found}" for found in re.findall(r"level(?:\]\S+)?\s+\d", text)]
     assert not wrong
 
 
 def test_upgrade_table_lists_each_released_version():
-    text = read_section(find_pages()["operations"].read_text(), "upgrade")
+    text = read_section("upgrades")
     rows = re.findall(r"^\| [\d.]+ \| (\w+) \| (\d+) \|", text, re.MULTILINE)
     assert {int(level): commit for commit, level in rows} == RELEASED

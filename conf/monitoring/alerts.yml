@@ -32,7 +32,7 @@ groups:
         annotations:
           summary: "Another failure would cause loss of quorum"
           description: >-
-            Restart or replace the failed nodes (see `raftd docs operations add-replace`).
+            Restart or replace the failed nodes (see `raftd docs members`).
       - alert: RaftdPeerDisconnected
         expr: >-
           min by (job, cluster, peer) (raftd_peer_connected) == 0
@@ -49,7 +49,7 @@ groups:
         annotations:
           summary: "Other nodes refuse {{ $labels.instance }}"
           description: >-
-            The node's log states the reason (see `raftd docs operations troubleshooting`).
+            The node's log states the reason (see `raftd docs troubleshooting`).
       - alert: RaftdNodeDraining
         expr: raftd_draining == 1
         for: 1h
@@ -80,21 +80,21 @@ groups:
           summary: "{{ $labels.instance }} is low on disk space"
           description: >-
             Puts are rejected unless a majority of nodes have enough space
-            (see `raftd docs operations disk`).
+            (see `raftd docs sizing disk`).
       - alert: RaftdDiskFillsUp
         expr: predict_linear(raftd_disk_free_bytes[1h], 6 * 3600) < 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within six hours"
-          description: "Delete jobs or free disk space (see `raftd docs operations disk`)."
+          description: "Delete jobs or free disk space (see `raftd docs sizing disk`)."
       - alert: RaftdEarlyEvictions
         expr: sum without (kind) (increase(raftd_evictions_total[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} evicts results or idempotency keys before they expire"
           description: >-
-            Add memory, or keep fewer results (see `raftd docs operations memory`).
+            Add memory, or keep fewer results (see `raftd docs sizing memory`).
       - alert: RaftdMemoryNearLimit
         expr: >-
           (raftd_memory_bytes - raftd_kept_bytes or raftd_memory_bytes)
@@ -107,7 +107,7 @@ groups:
             {{ $labels.instance }}
           description: >-
             Puts are rejected at the limit. Add workers or memory
-            (see `raftd docs operations memory`).
+            (see `raftd docs sizing memory`).
       - alert: RaftdSnapshotsFail
         expr: raftd_snapshot_failing_seconds > 60
         labels: {severity: warning}
@@ -116,7 +116,7 @@ groups:
             {{ $labels.instance }} has been unable to write snapshots for
             {{ $value | humanizeDuration }}
           description: >-
-            The Raft log will eventually fill the disk (see `raftd docs operations disk`).
+            The Raft log will eventually fill the disk (see `raftd docs sizing disk`).
       - alert: RaftdBodyFileDamaged
         expr: increase(raftd_damaged_body_files_total[1h]) > 0
         labels: {severity: warning}
@@ -124,7 +124,7 @@ groups:
           summary: "{{ $labels.instance }} has found a damaged body file"
           description: >-
             The node repairs it with the copies of other nodes. Check its disk
-            (see `raftd docs operations troubleshooting`).
+            (see `raftd docs troubleshooting`).
       - alert: RaftdJobsLost
         expr: max by (job, cluster) (raftd_lost_jobs) > 0
         for: 5m
@@ -133,7 +133,7 @@ groups:
           summary: "{{ $value }} jobs have no intact body on any connected node"
           description: >-
             Start the nodes that are down. `raftd scrub` lists the jobs
-            (see `raftd docs operations troubleshooting`).
+            (see `raftd docs troubleshooting`).
       - alert: RaftdPutsRefused
         expr: max by (job, cluster) (raftd_puts_refused) == 1
         labels: {severity: critical}

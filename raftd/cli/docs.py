@@ -11,6 +11,17 @@ import raftd
 
 #: A heading, or a code block, in which `#` starts a comment.
 _HEADING = re.compile(r"^```.*?^```|^(#+) ([^\n]+)", re.MULTILINE | re.DOTALL)
+#: The pages that have taken over sections of a page. Messages and alerts of released versions name
+#: these sections by their former page.
+_MOVED_TO = {
+    "frameworks": ("celery", "dramatiq", "taskiq"),
+    "operations": ("members", "backups", "upgrades", "sizing", "troubleshooting", "commands"),
+    "queues": ("jobs", "schedules"),
+    "security": ("users",),
+    "workflows": ("autoscaling",),
+}
+#: The former title of a page, as an anchor.
+_FORMER_TITLES = {"queues": "jobs-policies-and-schedules"}
 
 
 def find_pages() -> dict[str, Path]:
@@ -36,16 +47,26 @@ def split_sections(text: str) -> dict[str, str]:
     return sections
 
 
-def read_section(text: str, name: str) -> str:
+def read_section(page: str, name: str = "") -> str:
     """Return the section with this name, or else the first whose name starts with it.
 
-    Raises UsageError.
+    The section can have moved to another page. Without a name, return the page. Raises UsageError.
     """
-    sections, anchor = split_sections(text), make_anchor(name)
+    pages = find_pages()
+    text = pages[page].read_text(encoding="utf-8")
+    own = split_sections(text)
+    sections = dict(own)
+    for other in _MOVED_TO.get(page, ()):
+        for anchor, section in split_sections(pages[other].read_text(encoding="utf-8")).items():
+            sections.setdefault(anchor, section)
+    if page in _FORMER_TITLES:
+        sections[_FORMER_TITLES[page]] = text
+    anchor = make_anchor(name)
     for candidate in (anchor, *sections):
         if candidate in sections and candidate.startswith(anchor):
             return sections[candidate]
-    raise click.UsageError(f"no section {name!r}; available: {', '.join(sections)}")
+    related = f"; related pages: {', '.join(_MOVED_TO[page])}" if page in _MOVED_TO else ""
+    raise click.UsageError(f"no section {name!r}; available: {', '.join(own)}{related}")
 
 
 @click.command(short_help="Show the manual.")
@@ -54,17 +75,16 @@ def read_section(text: str, name: str) -> str:
 def docs(page: str | None, section: tuple[str, ...]) -> None:
     """Show a page of the manual, or one of its sections. Without PAGE, list the pages.
 
-    SECTION is the beginning of a title, as in `raftd docs operations backup`. PAGE can also be the
-    target of a link, such as `operations.md#disk`.
+    SECTION is the beginning of a title, as in `raftd docs backups test`. PAGE can also be the
+    target of a link, such as `sizing.md#disk`.
     """
     pages = find_pages()
     if page is None:
         for name, path in pages.items():
             title = path.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
-            click.echo(f"{name:16}{title}")
+            click.echo(f"{name:17}{title}")
         return
     target, _, anchor = page.partition("#")
     if (name := Path(target).stem) not in pages:
         raise click.UsageError(f"no page {target!r}; available: {', '.join(pages)}")
-    text = pages[name].read_text(encoding="utf-8")
-    click.echo_via_pager(read_section(text, " ".join(section) or anchor).rstrip())
+    click.echo_via_pager(read_section(name, " ".join(section) or anchor).rstrip())

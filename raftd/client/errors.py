@@ -84,7 +84,7 @@ class StaleToken(LostReservation, NotFound):
 #: The reason and the remedy if the cluster has no room for a request of a running task.
 ALLOWANCE_USED_UP = (
     "the cluster is low on memory or disk space, and the allowance for running tasks is used up "
-    "(raise max_memory_bytes, free disk space, or delete jobs; see `raftd docs operations memory`)"
+    "(raise max_memory_bytes, free disk space, or delete jobs; see `raftd docs sizing memory`)"
 )
 #: A possible reason for the timeout of a handshake with a password.
 SLOW_PASSWORD_CHECK = "the node may be too busy to check the password in time (a token is faster)"

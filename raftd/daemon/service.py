@@ -310,7 +310,7 @@ class RaftdService(service.MultiService):
             await stopped.addTimeout(STOP_TIMEOUT_S, self._reactor)
 
     def _fatal(self, cause: BaseException) -> None:
-        """Log the cause and exit, because continuing is unsafe (R17 and R35 in docs/rules.md)."""
+        """Log the cause and exit, because continuing is unsafe (rules R17 and R35)."""
         if isinstance(cause, TooOld):
             self._log.critical(
                 "FATAL: {error}. This node is exiting. No acknowledged data is lost", error=cause

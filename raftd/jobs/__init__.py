@@ -6,7 +6,7 @@ delivers its own. Anything that can affect a reply is therefore replicated, incl
 waiting reserves, timers, users and settings. Time is the timestamp of the current entry: a timer
 fires when an entry at or after its deadline is applied.
 
-Invariants (`docs/rules.md` has the full list):
+Invariants (`docs/reference/rules.md` has the full list):
 
 - The same entries produce the same state and replies on every node, including a node that started
   from a snapshot (I11, I12). A change to the effect of an entry needs a feature level.

@@ -121,7 +121,7 @@ class Queue:
     """The replicated state of the queue.
 
     `applied_index` and `now_ms` are part of the state and are updated atomically with it (R18 in
-    docs/rules.md).
+    docs/reference/rules.md).
     """
 
     def __init__(self, costs: Costs = COSTS) -> None:

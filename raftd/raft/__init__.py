@@ -6,7 +6,7 @@ out, and reports when a write is durable. Raft does not wait for the disk in the
 distinguishes between the entries that it has and the entries that would survive a crash. It does
 not interpret entries, except for configurations.
 
-Invariants (`docs/rules.md` has the full list):
+Invariants (`docs/reference/rules.md` has the full list):
 
 - The term never decreases, and a node votes for at most one candidate per term (I2, I9).
 - A vote is sent, and an entry is acknowledged, only after it is durable (I8). A leader sends

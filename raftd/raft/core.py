@@ -13,7 +13,7 @@ caller. No method reads a clock: `set_time()` sets the time for subsequent calls
 count ticks, not milliseconds. A process that resumes after a pause therefore handles pending
 messages before concluding that the leader has failed.
 
-PreVote and CheckQuorum are always enabled. R numbers refer to `docs/rules.md`.
+PreVote and CheckQuorum are always enabled. R numbers refer to `docs/reference/rules.md`.
 """
 
 from __future__ import annotations

@@ -434,7 +434,7 @@ class Features(_Payload, frozen=True, tag=6):
 class Directory(_Payload, frozen=True, tag=7):
     """Register the random id of a node's data directory. Since feature level 2.
 
-    The first id registered for a node is permanent (R28 in docs/rules.md).
+    The first id registered for a node is permanent (R28 in docs/reference/rules.md).
     """
 
     node: int

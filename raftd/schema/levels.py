@@ -1,4 +1,4 @@
-"""Feature levels of structs and their fields (docs/operations.md: Upgrade).
+"""Feature levels of structs and their fields (docs/upgrades.md).
 
 A struct declares the level that introduced it, and so does each field that was appended later:
 
@@ -23,7 +23,7 @@ _T = TypeVar("_T")
 
 #: The newest feature level that this version supports. A feature that an older version would reject
 #: or apply differently is assigned a level, and is used only when the cluster has reached it
-#: (docs/operations.md: Upgrade).
+#: (docs/upgrades.md).
 FEATURE_LEVEL = 9
 
 #: Minimum feature level for client sessions.

@@ -2,7 +2,7 @@
 
 Unlike a line protocol command, an operation names its tubes, and several operations can be in
 progress. Each has a request id and is executed once, even if the client sends it over several
-connections (docs/protocol.md: Sessions). Times are durations in milliseconds of log time.
+connections (docs/reference/protocol.md: Sessions). Times are durations in milliseconds of log time.
 """
 
 from __future__ import annotations

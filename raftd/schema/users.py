@@ -1,4 +1,4 @@
-"""Permissions, credentials and user changes, as stored in the log (docs/security.md).
+"""Permissions, credentials and user changes, as stored in the log (docs/users.md).
 
 Times are in milliseconds of log time.
 """

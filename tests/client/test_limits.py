@@ -14,7 +14,7 @@ from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire import client as w
 from tests.client.harness import record_puts, reject_operations, url
 
-REMEDY = "allowance for running tasks is used up.*max_memory_bytes.*raftd docs operations memory"
+REMEDY = "allowance for running tasks is used up.*max_memory_bytes.*raftd docs sizing memory"
 
 
 @pytest.fixture(scope="module")

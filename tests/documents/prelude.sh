@@ -51,6 +51,11 @@ configure() {
   done >>cluster.yaml
 }
 
+configure_insecure() {
+  configure "$@"
+  echo 'insecure: true' >>cluster.yaml
+}
+
 # Append the settings that `raftd tls init` has printed.
 enable_tls() { sed -n '/^tls:/,$p' >>cluster.yaml; }
 
@@ -60,10 +65,20 @@ start_cluster() {
   retry is_ready "$2:11304"
 }
 
-start_secure_cluster() {
+start_insecure_cluster() {
+  configure_insecure 10.0.0.{1,2,3}
+  start_cluster cluster.yaml 10.0.0.1
+  export RAFTD_URL=raftd://10.0.0.1:11301
+}
+
+start_tls_cluster() {
   configure a b c
   raftd tls init --config cluster.yaml | enable_tls
   start_cluster cluster.yaml a
-  retry raftd init operator --config cluster.yaml --out operator.token
   export RAFTD_URL='raftds://a?ca=tls/ca.pem&certificate=tls/operator.pem&key=tls/operator.key'
+}
+
+start_secure_cluster() {
+  start_tls_cluster
+  retry env -u RAFTD_URL raftd init operator --config cluster.yaml --out operator.token
 }

@@ -9,6 +9,7 @@ from __future__ import annotations
 from tests.documents.shell import Step
 
 _NODE = Step(before="start_node")
+_OPERATOR = Step(before="start_node; raftd init operator --out token; export RAFTD_TOKEN=$(<token)")
 _INSTALL = Step(skip="it needs a package index; .ci/run installs raftd and its extras")
 _TESTS = Step(skip="it runs tests or checks, which .ci/run runs")
 _SERVER = Step(skip="it needs a server with SSH and systemd; tests/deployment checks the units")
@@ -34,6 +35,37 @@ STEPS: dict[str, dict[str, Step]] = {
         "pytest": _TESTS,
         "ruff": _TESTS,
         ".ci/run": _TESTS,
+    },
+    "docs/autoscaling.md": {
+        "raftd tube declare": Step(
+            before="start_node; raftd tube set orders ordered=true\n"
+            "raftd put orders created paid shipped --group order-7"
+        ),
+    },
+    "docs/backups.md": {
+        "raftd backup": Step(
+            before="""start_insecure_cluster
+                raftd init operator --config cluster.yaml --out operator.token
+                export RAFTD_TOKEN=$(<operator.token)""",
+            replace=_FILE,
+        ),
+        "raftd restore jobs": Step(
+            before="stop_all; unset RAFTD_URL RAFTD_TOKEN; mv data/1 old", replace=_FILE
+        ),
+        "raftd restore BACKUP": Step(
+            before="mkdir empty; cd empty", replace={"BACKUP": "../jobs-2026-11-21.raftd"}
+        ),
+        "timeout 60": Step(after="retry is_ready localhost:11303"),
+        "raftd recover": Step(
+            before="cd ..",
+            replace=_FILE,
+            after="serve --config cluster.yaml --node 2; retry is_ready 10.0.0.2:11304",
+        ),
+    },
+    "docs/celery.md": {
+        "pip install": _INSTALL,
+        "python docs/celery_example.py": Step(skip="tests/frameworks/test_celery.py runs it"),
+        "raftd tube set": _NODE,
     },
     "docs/console.md": {"printf": _NODE},
     "docs/dashboard.md": {
@@ -71,13 +103,9 @@ STEPS: dict[str, dict[str, Step]] = {
         "raftd tube set": _NODE,
         "python manage.py": Step(skip="it needs a project; tests/frameworks runs it with one"),
     },
+    "docs/dramatiq.md": {"pip install": _INSTALL},
     "docs/frameworks.md": {
-        "pip install": _INSTALL,
-        "python docs/celery_example.py": Step(skip="tests/frameworks/test_celery.py runs it"),
-        "raftd tube set": _NODE,
-        "raftd user add": Step(
-            before="raftd init operator --out token; export RAFTD_TOKEN=$(<token)"
-        ),
+        "raftd user add": _OPERATOR,
         "RAFTD_FRAMEWORKS": _TESTS,
     },
     "docs/http.md": {
@@ -87,7 +115,16 @@ STEPS: dict[str, dict[str, Step]] = {
             after="raftd put emails again; retry grep '\"put\"' $OUTPUT; kill $PID",
         ),
     },
+    "docs/jobs.md": {"raftd put reports": Step(before="start_node; echo report >body")},
     "docs/languages.md": dict.fromkeys(("raftd", "RAFTD_HTTP", "curl", "npx"), _LANGUAGES),
+    "docs/members.md": {
+        "raftd serve --join": Step(
+            before="start_insecure_cluster", until="grep 'voters 1, 2, 3, 4$' $OUTPUT"
+        ),
+        "raftd member replace": Step(
+            before="configure_insecure 10.0.0.{1..5}; serve --config cluster.yaml --node 5"
+        ),
+    },
     "docs/monitoring.md": {"raftd user add": Step(before="start_secure_cluster")},
     "docs/moving.md": {
         "raftd import beanstalkd": Step(skip="it needs beanstalkd; tests/moving runs it"),
@@ -100,55 +137,30 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/operations.md": {
         "twistd": Step(
-            before="configure 10.0.0.{1,2,3}; echo 'insecure: true' >>cluster.yaml",
+            before="configure_insecure 10.0.0.{1,2,3}",
             replace={"PIDFILE": "1.pid", "LOG": "1.log", "ID": "1", **_FILE},
             after="""for node in 2 3; do serve --config cluster.yaml --node $node; done
-                retry is_ready 10.0.0.1:11304; export RAFTD_URL=raftd://10.0.0.1:11301""",
-        ),
-        "raftd serve --join": Step(until="grep 'voters 1, 2, 3, 4$' $OUTPUT"),
-        "raftd member replace": Step(
-            before="""configure 10.0.0.{1..5}; echo 'insecure: true' >>cluster.yaml
-                serve --config cluster.yaml --node 5"""
-        ),
-        "raftd backup": Step(
-            before="raftd init operator --config cluster.yaml --out operator.token\n"
-            "export RAFTD_TOKEN=$(<operator.token)",
-            replace=_FILE,
-        ),
-        "raftd restore jobs": Step(
-            before="kill -9 $(<1.pid); stop_all; unset RAFTD_URL RAFTD_TOKEN; mv data/1 old",
-            replace=_FILE,
-        ),
-        "raftd restore BACKUP": Step(
-            before="mkdir empty; cd empty", replace={"BACKUP": "../jobs-2026-11-21.raftd"}
-        ),
-        "timeout 60": Step(after="retry is_ready localhost:11303"),
-        "raftd recover": Step(before="cd ..", replace={**_FILE, "--node 2": "--node 3"}),
-        "raftd scrub": Step(
-            before="""serve --config cluster.yaml --node 3; retry is_ready 10.0.0.3:11304
-                export RAFTD_TOKEN=$(<operator.token)""",
-            replace=_FILE,
+                retry is_ready 10.0.0.1:11304""",
         ),
     },
     "docs/performance.md": {"raftd bench": _BENCHMARK},
-    "docs/queues.md": {
-        "raftd tube set": _NODE,
-        "raftd put reports": Step(before="echo report >body"),
-    },
+    "docs/queues.md": {"raftd tube set": _NODE},
+    "docs/schedules.md": {"raftd schedule add report": _NODE},
     "docs/security.md": {
         "raftd tls init --config cluster.yaml": Step(
             before="configure a b c",
             after="enable_tls <$OUTPUT; start_cluster cluster.yaml a",
         ),
         "curl": Step(before="raftd tls client me --config cluster.yaml"),
-        "raftd tls init --config cluster.yaml --directory rescue": _REGAIN,
-        **dict.fromkeys(("raftd user list", "raftd token create operator", "URL="), _REGAIN),
-        **dict.fromkeys(("raftd backup rescue", "mv data/1", "raftd restore rescue"), _REGAIN),
     },
+    "docs/taskiq.md": {"pip install": _INSTALL},
     "docs/testing.md": {
         "raftd sim --seed 42 --minimise": _FAILURE,
         "raftd sim --plan": _FAILURE,
         "python -m tests.shop": Step(skip="it takes minutes, and mounts file systems"),
+    },
+    "docs/troubleshooting.md": {
+        "raftd scrub": Step(before="start_insecure_cluster", replace=_FILE),
     },
     "docs/tutorial.md": {
         # The plugins of raftd's own test suite would only slow pytest down.
@@ -162,6 +174,12 @@ STEPS: dict[str, dict[str, Step]] = {
             after="for n in 1 2 3; do retry is_ready localhost:113${n}4; done"
         ),
         "kill -9": Step(after="wait $NODE1 || true"),
+    },
+    "docs/users.md": {
+        "raftd init": Step(before="start_tls_cluster"),
+        "raftd tls init --config cluster.yaml --directory rescue": _REGAIN,
+        **dict.fromkeys(("raftd user list", "raftd token create operator", "URL="), _REGAIN),
+        **dict.fromkeys(("raftd backup rescue", "mv data/1", "raftd restore rescue"), _REGAIN),
     },
     "docs/workers.md": {
         "raftd work": Step(

@@ -11,13 +11,14 @@ import click
 import pytest
 
 from raftd.cli.main import main
+from tests.documents.generate import WRITTEN_PAGES
 from tests.documents.shell import ISOLATED, Example, Step, find_examples, run_examples
 from tests.documents.steps import STEPS
 from tests.paths import ROOT
 
 TEXTS = {
     str(path.relative_to(ROOT)): path.read_text()
-    for path in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
+    for path in sorted([*ROOT.glob("*.md"), *WRITTEN_PAGES])
 }
 
 

@@ -17,7 +17,7 @@ def test_generated_page_is_current(page):
 
 
 def test_metrics_page_lists_each_metric_of_the_alerts_and_documents():
-    files = [*(ROOT / "conf/monitoring").iterdir(), *(ROOT / "docs").glob("*.md")]
+    files = [*(ROOT / "conf/monitoring").iterdir(), *generate.WRITTEN_PAGES]
     used = {
         name for file in files for name in re.findall(r"\braftd_\w+\b(?!\.py)", file.read_text())
     }

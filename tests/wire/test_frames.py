@@ -248,7 +248,7 @@ def test_client_hellos_are_decoded_unchanged():
 
 
 def test_the_example_in_the_protocol_document_is_valid():
-    text = (ROOT / "docs/protocol.md").read_text()
+    text = (ROOT / "docs/reference/protocol.md").read_text()
     (example,) = re.findall(r"tube `mail`:\n\n((?:    .*\n)+)", text)
     digits = "".join(
         re.split(r" {3,}", line.strip())[0].replace(" ", "") for line in example.splitlines()

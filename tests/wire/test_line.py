@@ -1,4 +1,4 @@
-"""Commands and arguments of the line protocol, as in docs/protocol.md."""
+"""Commands and arguments of the line protocol, as in docs/reference/protocol.md."""
 
 from __future__ import annotations
 

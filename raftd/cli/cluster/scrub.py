@@ -188,5 +188,5 @@ def _find_damage(results: dict[int, ScrubStatus]) -> Iterator[str]:
         yield (
             "if a member is down, start it and run this command again. Otherwise, restore a "
             "backup, or give up each job with `raftd delete ID` "
-            "(see `raftd docs operations troubleshooting`)"
+            "(see `raftd docs troubleshooting`)"
         )

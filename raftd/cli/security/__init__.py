@@ -1,1 +1,4 @@
-"""Commands for users, tokens, grants, the audit log and certificates (docs/security.md)."""
+"""Commands for users, tokens, grants, the audit log and certificates.
+
+See docs/users.md and docs/security.md.
+"""

@@ -1,4 +1,4 @@
-"""`raftd user`: users, passwords and quotas (docs/security.md)."""
+"""`raftd user`: users, passwords and quotas (docs/users.md)."""
 
 from __future__ import annotations
 

@@ -93,7 +93,7 @@ def _read(tube: str, key: str, raise_if_evicted: bool) -> Call[bytes | None]:
         if reply.is_evicted and raise_if_evicted:
             raise ResultGone(
                 f"the result {key!r} is gone: the cluster has evicted it to free memory; read "
-                "results sooner, or raise max_memory_bytes (see `raftd docs operations memory`)"
+                "results sooner, or raise max_memory_bytes (see `raftd docs sizing memory`)"
             )
         return None
 

@@ -1,4 +1,4 @@
-"""The limits on memory, disk space and quotas (docs/operations.md: Memory). Since feature level 9.
+"""The limits on memory, disk space and quotas (docs/sizing.md: Memory). Since feature level 9.
 
 The leader replicates the smallest memory limit of the members. The size of the state is estimated
 from replicated data alone, after each entry, so all nodes take the same decisions:

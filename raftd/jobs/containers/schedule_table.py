@@ -1,4 +1,4 @@
-"""The replicated state of schedules, which put jobs automatically (docs/queues.md)."""
+"""The replicated state of schedules, which put jobs automatically (docs/schedules.md)."""
 
 from __future__ import annotations
 

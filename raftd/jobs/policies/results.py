@@ -1,4 +1,4 @@
-"""Results of finished jobs in tubes whose policy retains them (docs/queues.md).
+"""Results of finished jobs in tubes whose policy retains them (docs/jobs.md).
 
 A result expires at the time that the policy sets, unless it is evicted earlier
 (`capacity/upkeep.py`). The result of a child is pinned until its parent is removed.

@@ -4,7 +4,7 @@ A put needs no additional write to be durable: its body is in the log, and at fi
 large bodies accumulate, the node appends them to a body file and keeps only their locations. The
 state machine uses only the length of a body, so each node does this on its own.
 
-Invariants (`docs/rules.md`):
+Invariants (`docs/reference/rules.md`):
 
 - A snapshot refers only to durable body files. A file is removed only if no snapshot, job or
   pending read refers to it (I43).

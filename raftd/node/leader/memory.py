@@ -1,4 +1,4 @@
-"""The leader's enforcement of the memory limit (docs/operations.md: Memory).
+"""The leader's enforcement of the memory limit (docs/sizing.md: Memory).
 
 Every member holds the whole state, so the smallest limit applies. It includes the members that are
 down, which could otherwise not catch up when they return.

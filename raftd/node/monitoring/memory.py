@@ -1,4 +1,4 @@
-"""A node's memory use compared with its limit (docs/operations.md: Memory)."""
+"""A node's memory use compared with its limit (docs/sizing.md: Memory)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 SUFFICIENT_FRACTION = SUFFICIENT_PERCENT / 100
 #: Minimum number of ticks between two log messages about evictions (one minute).
 _EVICTION_NOTE_TICKS = 60_000 // TICK_MS
-_MANUAL = "see `raftd docs operations memory`"
+_MANUAL = "see `raftd docs sizing memory`"
 
 
 def is_near_limit(used_bytes: int, limit_bytes: int, was_low: bool) -> bool:

@@ -12,8 +12,7 @@ from raftd.storage.store import Store
 from raftd.wire.peer import Hello, Refusal, RefusalCode
 
 _REMOVED = (
-    "node {} was removed from this cluster; its id cannot be reused "
-    "(see `raftd docs operations add-replace`)"
+    "node {} was removed from this cluster; its id cannot be reused (see `raftd docs members`)"
 )
 
 
@@ -91,7 +90,7 @@ class Admission:
                 f"node {node} reconnected with a different data directory "
                 f"({hello.directory_id.hex()}, not {known.hex()}): its disk was wiped or replaced, "
                 "so its votes and log entries are lost "
-                "(see `raftd docs operations troubleshooting`)",
+                "(see `raftd docs troubleshooting`)",
             )
         return None
 

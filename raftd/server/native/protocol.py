@@ -1,4 +1,4 @@
-"""The client listener: binary frames with numbered requests (`docs/protocol.md`)."""
+"""The client listener: binary frames with numbered requests (`docs/reference/protocol.md`)."""
 
 from __future__ import annotations
 

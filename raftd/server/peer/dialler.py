@@ -82,7 +82,7 @@ class Links(service.MultiService):
             self._log.warn(
                 "this node may be unreachable: its registered address is {known}, but it "
                 "listens on {own}. Restart the node at the registered address, or replace it "
-                "(see `raftd docs operations add-replace`)",
+                "(see `raftd docs members`)",
                 known=format_address(known.host, known.peer),
                 own=format_address(own.host, own.peer),
             )

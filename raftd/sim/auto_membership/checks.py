@@ -1,4 +1,4 @@
-"""The invariants of automatic membership (I38 to I41 in `docs/rules.md`)."""
+"""The invariants of automatic membership (I38 to I41 in `docs/reference/rules.md`)."""
 
 from __future__ import annotations
 

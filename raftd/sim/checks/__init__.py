@@ -1,4 +1,4 @@
-"""Check the invariants in `docs/rules.md` during a simulation.
+"""Check the invariants in `docs/reference/rules.md` during a simulation.
 
 The checker independently tracks each node's durable data, the committed entries, and their effects
 according to the model. Most checks run after every process step. Full state comparisons are

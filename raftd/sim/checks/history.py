@@ -529,7 +529,7 @@ def _match_commands(
         if call.replied_at is None:
             requests[_command_key(call.command)].unknown.append(call)
             if call.command[0] == RESERVE and call.command[1] != 0:
-                # The gateway sets the timeout to 0 after a half-close (docs/protocol.md).
+                # The gateway sets the timeout to 0 after a half-close (docs/reference/protocol.md).
                 without_waiting.unknown.append(call)
         elif call.index:
             requests[_command_key(call.command)].answered.append(call)

@@ -1,4 +1,4 @@
-"""Reference model of the rights that each command and operation requires (docs/security.md).
+"""Reference model of the rights that each command and operation requires (docs/users.md).
 
 The functions return the reply that rejects a command, or None.
 """
@@ -10,7 +10,7 @@ from typing import Any
 from raftd.sim.model import users as access
 from raftd.sim.model.users import NOT_AUTHORIZED, NOT_FOUND, Key, Model, Refusal
 
-# Tags of operations (docs/protocol.md).
+# Tags of operations (docs/reference/protocol.md).
 _PUT, _RESERVE, _SUBSCRIBE, _DELETE, _KICK, _KICK_JOBS = 1, 2, 3, 6, 11, 12
 _PAUSE, _DECLARE, _UNDECLARE, _SET_POLICIES, _REPLAY = 13, 14, 15, 17, 18
 _SET_SCHEDULE, _PAUSE_SCHEDULE, _RUN_SCHEDULE, _CLEAR, _CANCEL_JOBS = 19, 20, 21, 22, 24

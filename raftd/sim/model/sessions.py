@@ -24,7 +24,7 @@ from raftd.sim.model import capacity, dependencies, groups, policies, puts, sche
 from raftd.sim.model import required_rights as rights
 from raftd.sim.model import users as access
 
-# Tags of operations and their replies (docs/protocol.md).
+# Tags of operations and their replies (docs/reference/protocol.md).
 PUT, RESERVE, SUBSCRIBE, FLOW, CANCEL, DELETE, RELEASE, FAIL, BURY, TOUCH = range(1, 11)
 KICK, KICK_JOBS, PAUSE, DECLARE, UNDECLARE, END, SET_POLICIES, REPLAY = range(11, 19)
 CLEAR, DEAD_LETTER, CANCEL_JOBS, START_JOBS, REPORT_PROGRESS = range(22, 27)

@@ -1,4 +1,4 @@
-"""Scheduled jobs (`/v1/schedules`, `docs/queues.md`)."""
+"""Scheduled jobs (`/v1/schedules`, `docs/schedules.md`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run the commands in docs/security.md, Regain access, on clusters of three nodes."""
+"""Run the commands in docs/users.md, Regain access, on clusters of three nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.paths import ROOT
 
 pytestmark = pytest.mark.load
 
-DOCUMENT = ROOT / "docs/security.md"
+DOCUMENT = ROOT / "docs/users.md"
 BODIES = [f"job {number}" for number in range(20)]
 
 
@@ -63,7 +63,7 @@ class LockedCluster(LocalCluster):
 
     def run_documented(self, procedure: str, block: int = 0) -> str:
         """Run a block of commands from the procedure with this title, and return their output."""
-        text = DOCUMENT.read_text().split("### Regain access")[1].split(f"**{procedure}**")[1]
+        text = DOCUMENT.read_text().split("## Regain access")[1].split(f"**{procedure}**")[1]
         script = re.findall(r"```sh\n(.*?)```", text, re.S)[block].replace("a:11301", self.host(1))
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         result = subprocess.run(
