@@ -108,6 +108,8 @@ class NodeCollector(Collector):
         yield _gauge("raftd_snapshot_bytes", text, snapshot.size_bytes if snapshot else 0)
         text = "Index of the last log entry in the newest snapshot."
         yield _gauge("raftd_snapshot_index", text, snapshot.index if snapshot else 0)
+        text = "Snapshots that this node has written."
+        yield _counter("raftd_snapshots", text, node.compaction.written)
         text = "Snapshots that this node failed to write."
         yield _counter("raftd_snapshot_failures", text, node.compaction.failures)
         text = "Time since snapshots started failing, or 0 if the last one succeeded."

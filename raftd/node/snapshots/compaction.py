@@ -89,6 +89,8 @@ class Compaction:
         self._idle = IdleCheck(node.machine, config.limits.snapshot_min_bytes)
         self._backups = Backups(config.limits)
         self.is_taking = False
+        #: Number of snapshots that this process has written.
+        self.written = 0
         #: Number of snapshots that this process failed to write.
         self.failures = 0
         self._failing_since_s: float | None = None
@@ -330,6 +332,7 @@ class Compaction:
                 text = f"failed to write a snapshot; retrying in {retry_s} s"
             self._on_note(Note(f"{text}: {problem}", is_warning=True))
             return
+        self.written += 1
         self._failing_since_s = None
         if self._snapshots.newest is not snapshot:
             # A newer snapshot from the leader has been installed.
