@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 
 from raftd.client.tls import TlsFiles
@@ -11,6 +12,8 @@ from raftd.testing.local_cluster import LocalCluster
 #: The user that the client certificate names.
 CLIENT_USER = "bench"
 _CLUSTER = "local"
+#: The common name in the client certificate.
+CLIENT_NAME = f"raftd {_CLUSTER} user {CLIENT_USER}"
 _DAYS = 30
 
 
@@ -24,13 +27,18 @@ class SecureCluster(LocalCluster):
             "key": "tls/node-{node}.key",
         }
         super().__init__(directory, count, tls=names)
-        files = self.directory / "tls"
-        files.mkdir(mode=0o700)
-        authority = new_authority(_CLUSTER, _DAYS)
-        save(files, "ca", authority)
-        save(files, "client", new_client(authority, _CLUSTER, CLIENT_USER, _DAYS))
-        for node in self.nodes:
-            save(files, f"node-{node}", new_node(authority, _CLUSTER, node, ["127.0.0.1"], _DAYS))
-        self.tls = TlsFiles(
-            str(files / "ca.pem"), str(files / "client.pem"), str(files / "client.key")
-        )
+        self.tls = create_certificates(self.directory / "tls", self.nodes)
+
+
+def create_certificates(directory: Path, nodes: Iterable[int]) -> TlsFiles:
+    """Create `directory` with `ca.pem`, and with `node-N.pem` and `node-N.key` for each node.
+
+    Return the files of a client.
+    """
+    directory.mkdir(mode=0o700)
+    authority = new_authority(_CLUSTER, _DAYS)
+    save(directory, "ca", authority)
+    save(directory, "client", new_client(authority, _CLUSTER, CLIENT_USER, _DAYS))
+    for node in nodes:
+        save(directory, f"node-{node}", new_node(authority, _CLUSTER, node, ["127.0.0.1"], _DAYS))
+    return TlsFiles(*(str(directory / name) for name in ("ca.pem", "client.pem", "client.key")))

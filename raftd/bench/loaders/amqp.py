@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 
 from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.client.tls import TlsFiles
 from raftd.errors import LoadError
 
 _METHOD, _HEADER, _BODY, _HEARTBEAT, _END = 1, 2, 3, 8, b"\xce"
@@ -52,8 +53,10 @@ class AmqpConnection(LoadConnection):
     The first call to `reserve` starts the consumer and sets the prefetch limit to `count`.
     """
 
-    def __init__(self, address: tuple[str, int], tube: str, body: bytes) -> None:
-        super().__init__(address, tube, body)
+    def __init__(
+        self, address: tuple[str, int], tube: str, body: bytes, tls: TlsFiles | None = None
+    ) -> None:
+        super().__init__(address, tube, body, tls)
         self._tube = tube
         self._buffer = b""
         #: Received methods other than confirmations and deliveries.
@@ -68,11 +71,10 @@ class AmqpConnection(LoadConnection):
         self._put = publish + _frame(_HEADER, _CHANNEL, header) + _frame(_BODY, _CHANNEL, body)
         self.socket.sendall(b"AMQP\0\0\x09\x01")
         self._wait_for(_START)
-        self._send(
-            _START_OK,
-            _long(b"") + _short("PLAIN") + _long(b"\0guest\0guest") + _short("en_US"),
-            channel=0,
-        )
+        # With EXTERNAL, the certificate identifies the user.
+        mechanism, response = ("EXTERNAL", b"") if tls else ("PLAIN", b"\0guest\0guest")
+        login = _long(b"") + _short(mechanism) + _long(response) + _short("en_US")
+        self._send(_START_OK, login, channel=0)
         self._wait_for(_TUNE)
         self._send(_TUNE_OK, struct.pack(">HIH", 1, _FRAME_BYTES, 0), channel=0)  # no heartbeats
         self._send(_OPEN, _short("/") + b"\0\0", channel=0)

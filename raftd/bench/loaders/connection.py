@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import socket
-import ssl
 from abc import ABC, abstractmethod
 
-from raftd.client.tls import TlsFiles, open_connection
+from raftd.bench.loaders.tls import TlsSocket
+from raftd.client.tls import TlsFiles
 from raftd.errors import LoadError
 
 #: Seconds to wait for a reply before failing the measurement.
@@ -27,10 +27,21 @@ class LoadConnection(ABC):
     def __init__(
         self, address: tuple[str, int], tube: str, body: bytes, tls: TlsFiles | None = None
     ) -> None:
-        self.socket = open_connection(address, REPLY_TIMEOUT_S, tls)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        plain = socket.create_connection(address, REPLY_TIMEOUT_S)
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.socket: socket.socket | TlsSocket = plain
         self.puts_done = 0
         self.deletes_done = 0
+        if tls is not None:
+            try:
+                self._negotiate_tls()
+                self.socket = TlsSocket(plain, tls)
+            except BaseException:
+                plain.close()
+                raise
+
+    def _negotiate_tls(self) -> None:  # noqa: B027
+        """Exchange the messages that precede the TLS handshake, if the protocol has any."""
 
     @abstractmethod
     def put(self, count: int) -> None:
@@ -48,9 +59,6 @@ class LoadConnection(ABC):
         data = self.socket.recv(_RECV_BYTES)
         if not data:
             raise LoadError("the server closed the connection")
-        # epoll does not report data that the TLS layer has buffered.
-        while isinstance(self.socket, ssl.SSLSocket) and self.socket.pending():
-            data += self.socket.recv(_RECV_BYTES)
         return data
 
     def close(self) -> None:

@@ -64,7 +64,7 @@ class Spec(msgspec.Struct, frozen=True):
 
     Operations in the first `warm_up_s` seconds are ignored. `tubes` are assigned round-robin to
     connections (or to pairs of connections, for handoffs). `rate` is in operations per second; None
-    selects a closed loop. `tls` applies only to the beanstalkd protocol.
+    selects a closed loop.
     """
 
     addresses: list[tuple[str, int]]
@@ -121,10 +121,7 @@ class _Load:
         for number in range(spec.connections):
             tube = spec.tubes[(number // 2 if is_handoff else number) % len(spec.tubes)]
             address = spec.addresses[number % len(spec.addresses)]
-            if spec.protocol == "beanstalkd":
-                connection: LoadConnection = BeanstalkdConnection(address, tube, body, spec.tls)
-            else:
-                connection = CONNECTIONS[spec.protocol](address, tube, body)
+            connection = CONNECTIONS[spec.protocol](address, tube, body, spec.tls)
             client = _Client(
                 connection,
                 spec.work if spec.work != "handoff" else "reserve" if number % 2 else "put",

@@ -8,6 +8,7 @@ from collections import deque
 import msgspec
 
 from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.client.tls import TlsFiles
 from raftd.common.addresses import format_address
 
 _CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
@@ -20,8 +21,10 @@ class HttpConnection(LoadConnection):
     The API does not support pipelining, so each request is queued until the previous one completes.
     """
 
-    def __init__(self, address: tuple[str, int], tube: str, body: bytes) -> None:
-        super().__init__(address, tube, body)
+    def __init__(
+        self, address: tuple[str, int], tube: str, body: bytes, tls: TlsFiles | None = None
+    ) -> None:
+        super().__init__(address, tube, body, tls)
         self._buffer = b""
         self._requests: deque[bytes] = deque()  # only the first has been sent
         self._host = format_address(*address).encode()

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.client.tls import TlsFiles
 
 #: Subscription IDs.
 _PUT, _MESSAGE, _ACK, _REPLY = b"1", b"2", b"3", b"4"
@@ -23,8 +24,10 @@ _PULL_NS = 600 * 10**9
 class NatsConnection(LoadConnection):
     """A connection that uses the stream `tube`, whose only subject has the same name."""
 
-    def __init__(self, address: tuple[str, int], tube: str, body: bytes) -> None:
-        super().__init__(address, tube, body)
+    def __init__(
+        self, address: tuple[str, int], tube: str, body: bytes, tls: TlsFiles | None = None
+    ) -> None:
+        super().__init__(address, tube, body, tls)
         self._buffer = b""
         self._inbox = inbox = b"_INBOX.%d.%d" % (address[1], self.socket.getsockname()[1])
         self._replies: list[bytes] = []
@@ -44,8 +47,12 @@ class NatsConnection(LoadConnection):
         greeting = b""
         while not greeting.endswith(b"PONG\r\n"):  # after INFO
             greeting += self._read()
-        if b"-ERR" in greeting:
-            raise unexpected_reply(greeting)
+            if b"-ERR" in greeting:
+                raise unexpected_reply(greeting[greeting.index(b"-ERR") :])
+
+    def _negotiate_tls(self) -> None:
+        while not self._read().endswith(b"\n"):  # the server sends INFO first
+            pass
 
     def put(self, count: int) -> None:
         self.socket.sendall(self._put * count)

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import struct
 
-from raftd.bench.loaders.connection import LoadConnection
+from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.client.tls import TlsFiles
 from raftd.errors import LoadError
 
 USER = "bench"
 _PROTOCOL_VERSION = 3 << 16
+_SSL_REQUEST = 1234 << 16 | 5679
 _HEADER = struct.Struct(">cI")
 _BINARY_FORMAT = struct.pack(">HH", 1, 1)
 #: Offset of the first value in a DataRow message, after the column count and the value's length.
@@ -55,8 +57,14 @@ _RESERVE = _execute(b"reserve")
 class PostgresqlConnection(LoadConnection):
     """A connection that uses the table `tube`. If `tube` is empty, only `query` is supported."""
 
-    def __init__(self, address: tuple[str, int], tube: str = "", body: bytes = b"") -> None:
-        super().__init__(address, tube, body)
+    def __init__(
+        self,
+        address: tuple[str, int],
+        tube: str = "",
+        body: bytes = b"",
+        tls: TlsFiles | None = None,
+    ) -> None:
+        super().__init__(address, tube, body, tls)
         self._put = _execute(b"put", body)
         self._buffer = b""
         self._uncommitted: list[tuple[bytes, bytes]] = []
@@ -66,6 +74,11 @@ class PostgresqlConnection(LoadConnection):
             for name, sql in _STATEMENTS.items():
                 parse = b"%b\0%b\0\0\0" % (name, sql.format(tube=tube).encode())
                 self._request(_message(b"P", parse) + _SYNC)
+
+    def _negotiate_tls(self) -> None:
+        self.socket.sendall(_message(b"", _SSL_REQUEST.to_bytes(4)))
+        if (reply := self._read()) != b"S":
+            raise unexpected_reply(reply)
 
     def query(self, sql: str) -> list[bytes]:
         """Run SQL that returns at most one column, and return the values as text."""

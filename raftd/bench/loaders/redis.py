@@ -10,6 +10,7 @@ from collections import deque
 from typing import Literal
 
 from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.client.tls import TlsFiles
 
 _Step = Literal["put", "reserve", "delete"]
 
@@ -24,8 +25,14 @@ class RedisConnection(LoadConnection):
     #: Optional command sent after each group of commands. It must return 1.
     _barrier = b""
 
-    def __init__(self, address: tuple[str, int], tube: str = "", body: bytes = b"") -> None:
-        super().__init__(address, tube, body)
+    def __init__(
+        self,
+        address: tuple[str, int],
+        tube: str = "",
+        body: bytes = b"",
+        tls: TlsFiles | None = None,
+    ) -> None:
+        super().__init__(address, tube, body, tls)
         ready = tube.encode()
         reserved = b"%b:%d" % (ready, self.socket.getsockname()[1])
         self._commands: dict[_Step, bytes] = {
