@@ -8,7 +8,7 @@ To keep comparisons fair:
 
 - Servers are measured alternately, on the same disk, and each result row uses fresh servers.
 - All load generators use raw sockets instead of client libraries.
-- A result is the median of several rounds.
+- A result is the median of several rounds, and is shown with their range.
 
 Read the files of the main benchmark in this order:
 

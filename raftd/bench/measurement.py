@@ -24,7 +24,8 @@ _POLL_S = 0.1
 _COUNT_TIMEOUT_S = 10.0
 #: A server is idle when it uses less than this fraction of a core between two polls.
 _IDLE_USAGE = 0.1
-_MAX_IDLE_POLLS = 30
+#: A snapshot of millions of jobs takes several seconds.
+_MAX_IDLE_POLLS = 100
 
 
 class LoadOptions(msgspec.Struct, frozen=True, kw_only=True):

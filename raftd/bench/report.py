@@ -10,11 +10,11 @@ from typing import Any
 import msgspec
 from rich import box
 from rich.console import Console
-from rich.table import Table
+from rich.table import Column, Table
 
 from raftd.bench.host import describe_python
 from raftd.bench.loaders.generator import Work
-from raftd.bench.rounds import Row, ServerResults
+from raftd.bench.rounds import MIN_ROUNDS, Row, ServerResults
 from raftd.errors import LocalError
 
 QUANTILES = (0.5, 0.99, 0.999, 1.0)
@@ -29,12 +29,15 @@ COMPARISON: tuple[tuple[Work, int, int], ...] = (
     ("put", 1, 1),
 )
 
+_NO_LEAD = f"≈: no lead, because the ranges overlap or there are fewer than {MIN_ROUNDS} rounds."
 _RATES_CAPTION = (
     "ops/s: median throughput across rounds. Ratio: throughput of raftd divided by that of the "
-    "server. A cycle is a put, a reserve and a delete. A handoff is a put at one node, then a "
-    "reserve and a delete at another."
+    f"server. {_NO_LEAD} A cycle is a put, a reserve and a delete. A handoff is a put at one "
+    "node, then a reserve and a delete at another."
 )
-_SUMMARY_CAPTION = "Median operations per second. In parentheses: raftd relative to the server."
+_SUMMARY_CAPTION = "Operations per second: the median and the range of the rounds."
+_RATIOS_CAPTION = f'Median throughput of "{{}}" divided by that of the server. {_NO_LEAD}'
+_SNAPSHOTS_CAPTION = "Snapshots completed in each round after the warm-up, summed over all nodes."
 _COSTS_CAPTION = (
     "CPU time per operation in µs for the leader, each follower and all processes. "
     "Load: CPU usage of the busiest load generator. KB written, fsyncs and loop iterations: "
@@ -46,11 +49,19 @@ def _format_number(value: float | None, form: str) -> str:
     return "–" if value is None else format(value, form)
 
 
+def show_round(row: Row, name: str, result: ServerResults, console: Console) -> None:
+    """Print a line with the result of the latest round."""
+    line = f"{row.title:22} round {len(result.rates)}  {name:35} {result.rates[-1]:8,.0f} /s"
+    if result.snapshots and (count := result.snapshots[-1]):
+        line += f", {count} snapshot{'s' if count > 1 else ''}"
+    console.print(line, highlight=False, soft_wrap=True)
+
+
 def show(measured: dict[tuple[Row, str], ServerResults], console: Console) -> None:
     """Print the results in two tables: performance and resource usage."""
     quantiles = [f"p{100 * fraction:g} ms" if fraction < 1 else "max ms" for fraction in QUANTILES]
     rates, costs = (
-        _create_table(_RATES_CAPTION, "ops/s", "ratio", *quantiles),
+        _create_table(_RATES_CAPTION, "ops/s", "range", "ratio", *quantiles),
         _create_table(
             _COSTS_CAPTION, "leader", "follower", "all", "load", "KB", "fsyncs", "iterations"
         ),
@@ -58,13 +69,10 @@ def show(measured: dict[tuple[Row, str], ServerResults], console: Console) -> No
     raftd_results: dict[Row, ServerResults] = {}  # raftd is the first server of each row
     for (row, name), result in measured.items():
         raftd_result = raftd_results.setdefault(row, result)
-        ratio = (
-            raftd_result.rate / result.rate if result is not raftd_result and result.rate else None
-        )
+        ratio = "–" if result is raftd_result else _format_ratio(raftd_result, result)
         latencies = (f"{result.quantile_s(fraction) * 1e3:.2f}" for fraction in QUANTILES)
-        rates.add_row(
-            row.title, name, f"{result.rate:,.0f}", _format_number(ratio, ".2f"), *latencies
-        )
+        throughput = f"{result.rate:,.0f}", _format_range(result)
+        rates.add_row(row.title, name, *throughput, ratio, *latencies)
         per_operation = (
             _format_number(result.leader_us, ".1f"),
             _format_number(result.follower_us, ".1f"),
@@ -86,26 +94,55 @@ def show(measured: dict[tuple[Row, str], ServerResults], console: Console) -> No
             )
 
 
-def show_summary(measured: dict[tuple[Row, str], ServerResults], console: Console) -> None:
-    """Print each server's durability, and its throughput with one column per workload."""
+def show_summary(
+    measured: dict[tuple[Row, str], ServerResults], console: Console, baseline: str | None = None
+) -> None:
+    """Print each server's durability, and tables with one column per workload.
+
+    The ratios compare the server named `baseline`, by default the first, with the others.
+    """
     rows = list(dict.fromkeys(row for row, _ in measured))
     durabilities = {name: result.durability for (_, name), result in measured.items()}
-    raftd = next(iter(durabilities))
+    if baseline not in durabilities:
+        baseline = next(iter(durabilities))
     guarantees = Table("server", "an acknowledged job is", box=box.MARKDOWN)
-    rates = Table("server", caption=_SUMMARY_CAPTION, box=box.MARKDOWN)
-    for row in rows:
-        rates.add_column(row.title, justify="right")
-
-    def format_rate(row: Row, name: str) -> str:
-        rate = measured[row, name].rate
-        ratio = f" (×{measured[row, raftd].rate / rate:.2f})" if rate and name != raftd else ""
-        return f"{rate:,.0f}{ratio}"
-
+    rates, ratios, snapshots = (
+        Table(
+            "server",
+            *(Column(row.title, justify="right") for row in rows),
+            caption=caption,
+            box=box.MARKDOWN,
+        )
+        for caption in (_SUMMARY_CAPTION, _RATIOS_CAPTION.format(baseline), _SNAPSHOTS_CAPTION)
+    )
     for name, durability in durabilities.items():
+        results = [measured[row, name] for row in rows]
         guarantees.add_row(name, durability)
-        rates.add_row(name, *(format_rate(row, name) for row in rows))
-    _print_table(guarantees, console)
-    _print_table(rates, console)
+        rates.add_row(name, *map(_format_rate, results))
+        if name != baseline:
+            baselines = (measured[row, baseline] for row in rows)
+            ratios.add_row(name, *map(_format_ratio, baselines, results))
+        if results[0].snapshots:
+            snapshots.add_row(name, *(", ".join(map(str, result.snapshots)) for result in results))
+    for table in (guarantees, rates, ratios, snapshots):
+        if table.row_count:
+            _print_table(table, console)
+
+
+def _format_rate(result: ServerResults) -> str:
+    spread = f" ({_format_range(result)})" if len(result.rates) > 1 else ""
+    return f"{result.rate:,.0f}{spread}"
+
+
+def _format_range(result: ServerResults) -> str:
+    return f"{min(result.rates):,.0f}–{max(result.rates):,.0f}"
+
+
+def _format_ratio(baseline: ServerResults, other: ServerResults) -> str:
+    if not other.rate:
+        return "–"
+    mark = "" if baseline.differs_from(other) else "≈ "
+    return f"{mark}{baseline.rate / other.rate:.2f}"
 
 
 def _print_table(table: Table, console: Console) -> None:
@@ -137,6 +174,7 @@ def write_json(
             "server": name,
             "durability": result.durability,
             "rates": result.rates,
+            "snapshots": result.snapshots,
             "latencies_ms": {
                 f"{100 * fraction:g}": result.quantile_s(fraction) * 1e3 for fraction in QUANTILES
             },

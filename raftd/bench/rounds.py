@@ -2,44 +2,44 @@
 
 from __future__ import annotations
 
+import operator
 import statistics
 from collections import Counter
+from collections.abc import Callable
 
 import msgspec
+from msgspec.structs import astuple
 
 from raftd.bench.loaders.generator import LATENCY_UNIT_S, Work
+
+#: Minimum number of rounds whose range is accepted as the spread of a result.
+MIN_ROUNDS = 3
 
 
 class ProcessCounts(msgspec.Struct, frozen=True):
     """Counters summed over a server's processes.
 
-    `written_bytes` counts bytes written to disk. `fsyncs` and `loop_iterations` (`turns` in JSON)
-    are None for servers other than raftd.
+    `written_bytes` counts bytes written to disk. `fsyncs`, `loop_iterations` (`turns` in JSON) and
+    `snapshots` are None for servers other than raftd.
     """
 
     written_bytes: int
     fsyncs: int | None = None
     loop_iterations: int | None = msgspec.field(default=None, name="turns")
+    snapshots: int | None = None
 
     def since(self, earlier: ProcessCounts) -> ProcessCounts:
-        return ProcessCounts(
-            self.written_bytes - earlier.written_bytes,
-            self.fsyncs - earlier.fsyncs
-            if self.fsyncs is not None and earlier.fsyncs is not None
-            else None,
-            self.loop_iterations - earlier.loop_iterations
-            if self.loop_iterations is not None and earlier.loop_iterations is not None
-            else None,
-        )
+        return self._combine(earlier, operator.sub)
 
     def plus(self, other: ProcessCounts) -> ProcessCounts:
-        """Add two sets of counters. A counter that is None in `other` is None in the result."""
+        return self._combine(other, operator.add)
+
+    def _combine(self, other: ProcessCounts, combine: Callable[[int, int], int]) -> ProcessCounts:
+        """Combine each counter. A counter that is None in `other` is None in the result."""
+        pairs = zip(astuple(self)[1:], astuple(other)[1:], strict=True)
         return ProcessCounts(
-            self.written_bytes + other.written_bytes,
-            (self.fsyncs or 0) + other.fsyncs if other.fsyncs is not None else None,
-            (self.loop_iterations or 0) + other.loop_iterations
-            if other.loop_iterations is not None
-            else None,
+            combine(self.written_bytes, other.written_bytes),
+            *(None if second is None else combine(first or 0, second) for first, second in pairs),
         )
 
 
@@ -87,9 +87,9 @@ class Round(msgspec.Struct, frozen=True):
 class ServerResults(msgspec.Struct):
     """Results for one server in one row.
 
-    For each round, `rates` holds the throughput and `cpu_us` holds each process's CPU time per
-    operation. The other numbers are totals or maxima across all rounds. `durability` is copied from
-    the server.
+    For each round, `rates` holds the throughput, `cpu_us` each process's CPU time per operation,
+    and `snapshots` the number of snapshots that raftd's nodes completed. The other numbers are
+    totals or maxima across all rounds. `durability` is copied from the server.
     """
 
     durability: str = ""
@@ -99,6 +99,7 @@ class ServerResults(msgspec.Struct):
     cpu_us: list[list[float]] = []
     counts: ProcessCounts = ProcessCounts(0)
     unanswered: int = 0
+    snapshots: list[int] = []
 
     @property
     def rate(self) -> float:
@@ -108,6 +109,12 @@ class ServerResults(msgspec.Struct):
     @property
     def operations(self) -> int:
         return sum(self.latencies.values())
+
+    def differs_from(self, other: ServerResults) -> bool:
+        """Return whether each has enough rounds, and the ranges of their rates do not overlap."""
+        if min(len(self.rates), len(other.rates)) < MIN_ROUNDS:
+            return False
+        return min(self.rates) > max(other.rates) or max(self.rates) < min(other.rates)
 
     def quantile_s(self, fraction: float) -> float:
         """Return the latency quantile for `fraction` (0 to 1), in seconds."""
@@ -146,6 +153,8 @@ class ServerResults(msgspec.Struct):
         self.generator_cpu = max(self.generator_cpu, measurements.generator_cpu)
         self.counts = self.counts.plus(measurements.counts)
         self.unanswered = max(self.unanswered, measurements.unanswered)
+        if measurements.counts.snapshots is not None:
+            self.snapshots.append(measurements.counts.snapshots)
         if measurements.cpu_s and measurements.operations:
             self.cpu_us.append(
                 [seconds * 1e6 / measurements.operations for seconds in measurements.cpu_s]

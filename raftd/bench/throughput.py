@@ -20,7 +20,7 @@ from raftd.bench.loaders.background import BackgroundLoad
 from raftd.bench.loaders.generator import Work
 from raftd.bench.measurement import LoadOptions, measure
 from raftd.bench.rounds import Row, ServerResults
-from raftd.bench.servers import COMPARISON_SERVERS
+from raftd.bench.servers import COMPARISON_SERVERS, production
 from raftd.bench.servers.base import NotInstalled, Server
 from raftd.bench.servers.raftd import RaftdServer
 
@@ -91,16 +91,11 @@ def run(options: ThroughputOptions, console: Console) -> None:
                             (row, server.name), ServerResults(server.durability)
                         )
                         result.add(measure(server, row, options))
-                        console.print(
-                            f"{row.title:28} round {round_number}  {server.name:31} "
-                            f"{result.rates[-1]:10,.0f} /s",
-                            highlight=False,
-                            soft_wrap=True,
-                        )
+                        report.show_round(row, server.name, result, console)
                     progress.advance(task)
     report.show(measured, console)
     if options.against or options.comparison:
-        report.show_summary(measured, console)
+        report.show_summary(measured, console, production.NAME)
     if options.json is not None:
         report.write_json(
             measured, msgspec.to_builtins(options, enc_hook=str), sync_s, options.json

@@ -31,8 +31,8 @@ def test_tables_show_ratios_and_costs():
     with console.capture() as captured:
         report.show(measured(), console)
     lines = [" ".join(line.split()) for line in captured.get().splitlines()]
-    assert "put, 64 conns raftd, 3 nodes 200 – 1.00 1.00 1.00 1.00" in lines
-    assert "put, 64 conns other 100 2.00 1.00 1.00 1.00 1.00" in lines
+    assert "put, 64 conns raftd, 3 nodes 200 200–200 – 1.00 1.00 1.00 1.00" in lines
+    assert "put, 64 conns other 100 100–100 ≈ 2.00 1.00 1.00 1.00 1.00" in lines
     assert "put, 64 conns raftd, 3 nodes 1000.0 500.0 1500.0 10% 0.02 0.100 0.050" in lines
     assert "put, 64 conns other 2000.0 1000.0 3000.0 10% 0.02 – –" in lines
 
@@ -45,7 +45,50 @@ def test_summary_is_not_truncated_on_a_narrow_terminal():
         "| other | synced |",
         "| server | put, 64 conns |",
         "| raftd, 3 nodes | 200 |",
-        "| other | 100 (×2.00) |",
+        "| other | 100 |",
+        "| other | ≈ 2.00 |",
+    }
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "rate", "ratio"),
+    [
+        ([200, 300, 270], [50, 199, 180], "180 (50–199)", "1.50"),
+        ([200, 300, 270], [301, 400, 360], "360 (301–400)", "0.75"),
+        # Production is ahead in each round, but by less than the spread.
+        ([200, 300, 270], [50, 200, 180], "180 (50–200)", "≈ 1.50"),
+        ([200, 300, 270], [290, 400, 360], "360 (290–400)", "≈ 0.75"),
+        ([200, 200], [100, 100], "100 (100–100)", "≈ 2.00"),
+        ([200, 300, 270], [0, 0, 0], "0 (0–0)", "–"),
+    ],
+)
+def test_summary_claims_no_lead_within_the_spread(ours, theirs, rate, ratio):
+    row = Row("put", 64, 1, 200)
+    found = {
+        (row, "other"): ServerResults(rates=theirs),
+        (row, "production"): ServerResults(rates=ours),
+    }
+    console = Console(width=140)
+    with console.capture() as captured:
+        report.show_summary(found, console, "production")
+    lines = {" ".join(line.split()) for line in captured.get().splitlines()}
+    assert lines >= {f"| other | {rate} |", f"| other | {ratio} |"}
+
+
+def test_snapshots_of_each_round_are_shown():
+    row, found = Row("put", 64, 1, 200), {}
+    console = Console(width=140)
+    with console.capture() as captured:
+        for name, counts in (("raftd", [0, 1, 2]), ("other", [None] * 3)):
+            result = found[row, name] = ServerResults()
+            for snapshots in counts:
+                result.add(Round(Counter({1: 90}), 1, 0, [], ProcessCounts(0, 0, 0, snapshots)))
+                report.show_round(row, name, result, console)
+        report.show_summary(found, console)
+    assert {" ".join(line.split()) for line in captured.get().splitlines()} >= {
+        "put, 64 conns round 3 raftd 90 /s, 2 snapshots",
+        "put, 64 conns round 3 other 90 /s",
+        "| raftd | 0, 1, 2 |",
     }
 
 

@@ -17,6 +17,7 @@ from raftd.testing.local_cluster import wait_for
 from raftd.testing.secure_cluster import CLIENT_USER, SecureCluster
 from raftd.wire.client import ChangeAccessRequest
 
+NAME = "raftd in production, 3 nodes"
 _TIMEOUT_S = 5.0
 _WORKERS = 8
 POLICY = {"max_attempts": 5, "backoff": [1, 10, 60], "dead_letter": "bench-dead"}
@@ -41,7 +42,7 @@ class ProductionServer(RaftdServer):
 
     def _start(self, directory: Path, stack: ExitStack) -> None:
         super()._start(directory, stack)
-        self.name = "raftd in production, 3 nodes"
+        self.name = NAME
         # The request is rejected until the nodes have agreed on a feature level.
         wait_for(self._add_user, description="the first user")
 

@@ -18,7 +18,9 @@ from raftd.common.addresses import format_address
 from raftd.testing.local_cluster import LocalCluster
 
 _TIMEOUT_S = 5.0
-_METRIC = re.compile(rb"^raftd_(turns_total|fsync_seconds_count) (\S+)$", re.MULTILINE)
+_METRIC = re.compile(
+    rb"^raftd_(turns_total|snapshots_total|fsync_seconds_count) (\S+)$", re.MULTILINE
+)
 _LISTENERS = {"beanstalkd": "line", "raftd": "client", "http": "http"}
 
 
@@ -85,7 +87,10 @@ class RaftdServer(Server):
                 for name, value in _METRIC.findall(response.read()):
                     totals[name] += int(float(value))
         return ProcessCounts(
-            super().counts().written_bytes, totals[b"fsync_seconds_count"], totals[b"turns_total"]
+            super().counts().written_bytes,
+            totals[b"fsync_seconds_count"],
+            totals[b"turns_total"],
+            totals[b"snapshots_total"],
         )
 
     def check(self) -> None:
