@@ -6,6 +6,7 @@ import itertools
 import os
 import signal
 from contextlib import ExitStack, closing
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -14,14 +15,21 @@ from raftd.bench import measurement
 from raftd.bench.loaders import generator
 from raftd.bench.loaders.amqp import AmqpConnection
 from raftd.bench.rounds import Row
-from raftd.bench.servers import COMPARISON_SERVERS
+from raftd.bench.servers import COMPARISON_SERVERS, rabbitmq
 from raftd.bench.servers.base import NotInstalled
+from raftd.bench.servers.nats import NatsServer
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.cli.testing.bench import bench
 from raftd.client import Client, NotAuthorized
-from raftd.errors import LocalError
+from raftd.client.tls import TlsFiles, open_connection
+from raftd.errors import LoadError, LocalError
+from raftd.limits import LIMITS
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.bench.harness import receive_until
+
+WITH_TLS = {"nats-fsync-tls", "rabbitmq-tls", "postgresql-standby-tls"}
+# Debian 12's NATS does not support fsync.
+SERVERS = {**COMPARISON_SERVERS, "nats-fsync-tls": partial(NatsServer, use_tls=True)}
 
 
 @pytest.fixture
@@ -29,7 +37,7 @@ def server(request):
     with ExitStack() as stack:
         try:
             # As root, PostgreSQL runs under an account that cannot enter `tmp_path`.
-            started = stack.enter_context(COMPARISON_SERVERS[request.param](None))
+            started = stack.enter_context(SERVERS[request.param](None))
         except NotInstalled as missing:
             pytest.skip(str(missing))
         yield started
@@ -66,7 +74,9 @@ def run_load(server, work, **changes):
 
 @pytest.mark.load
 @pytest.mark.parametrize(
-    "server", sorted(COMPARISON_SERVERS.keys() - {"raftd-production", "raftd-tls"}), indirect=True
+    "server",
+    sorted(COMPARISON_SERVERS.keys() - {"raftd-production", "raftd-tls", *WITH_TLS}),
+    indirect=True,
 )
 def test_each_server_supports_every_workload(server):
     for work in ("put", "cycle", "handoff"):
@@ -74,6 +84,38 @@ def test_each_server_supports_every_workload(server):
     assert len(server.processes()) >= len(server.addresses)
     assert (server.counts().fsyncs is not None) == isinstance(server, RaftdServer)
     server.check()
+
+
+@pytest.mark.load
+@pytest.mark.parametrize("server", sorted(WITH_TLS), indirect=True)
+def test_clients_and_nodes_require_tls(server):
+    assert run_load(server, "cycle").completed
+    assert server.name.endswith(", TLS")
+    connect = partial(
+        generator.CONNECTIONS[server.protocol], server.addresses[0], "tube-cycle", b""
+    )
+    with closing(connect(server.tls)) as connection:
+        assert connection.socket._tls.version() == "TLSv1.3"
+    for tls in (None, TlsFiles(server.tls.ca)):
+        with pytest.raises((LoadError, OSError)) as raised:
+            connect(tls)
+        assert raised.type is not TimeoutError
+    if server.protocol == "postgresql":
+        sql = "SELECT version FROM pg_stat_ssl JOIN pg_stat_replication USING (pid)"
+        assert server._query(sql) == [b"TLSv1.3"]
+    else:
+        # The nodes have formed a cluster through these listeners.
+        for address in server.peer_addresses:
+            with open_connection(address, 30, server.tls) as connection:
+                assert connection.version() == "TLSv1.3"
+
+
+def test_rabbitmq_on_the_path_is_preferred(tmp_path, monkeypatch):
+    (tmp_path / "plugins/rabbit_common-4.2.5").mkdir(parents=True)
+    (tmp_path / "sbin").mkdir()
+    (tmp_path / "sbin/rabbitmq-server").touch(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path / "sbin"))
+    assert rabbitmq._find_installation() == (tmp_path, "4.2.5")
 
 
 @pytest.mark.load
@@ -147,6 +189,17 @@ def test_raftd_supports_every_workload(tmp_path):
         wait_for(lambda: server.counts().since(before).fsyncs)  # nodes cache their metrics
         assert server.counts().since(before).loop_iterations
         assert server.name == "raftd, 1 node"
+
+
+@pytest.mark.load
+def test_snapshots_are_counted(tmp_path):
+    with RaftdServer(tmp_path, 1) as server, Client(server.url) as client:
+        before = server.counts()
+        assert before.snapshots == 0
+        for _ in range(LIMITS.snapshot_min_bytes // 60_000 + 1):
+            client.put("t", os.urandom(60_000))
+            client.reserve("t").delete()
+        wait_for(lambda: server.counts().since(before).snapshots)
 
 
 def test_metrics_requests_ignore_proxy_variables(tmp_path, monkeypatch):

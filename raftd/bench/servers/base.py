@@ -19,6 +19,7 @@ from raftd.bench.rounds import ProcessCounts
 from raftd.client.tls import TlsFiles
 from raftd.errors import LoadError, LocalError
 from raftd.testing.local_cluster import wait_for
+from raftd.testing.secure_cluster import create_certificates
 
 HOST = "127.0.0.1"
 #: Startup timeout in seconds. Erlang can take minutes on a busy machine.
@@ -94,9 +95,23 @@ class Server(ABC):
 
 
 class ExternalServer(Server):
-    """A server other than raftd. `_start` must set `_group`."""
+    """A server other than raftd. `_start` must set `_group`.
+
+    With `use_tls`, all connections of clients and between nodes use TLS, and both ends present a
+    certificate. The client's certificate identifies a user.
+    """
 
     _group: ProcessGroup
+
+    def __init__(self, data: Path | None, use_tls: bool = False) -> None:
+        super().__init__(data)
+        self._use_tls = use_tls
+
+    def _set_up_tls(self, directory: Path, nodes: int) -> None:
+        """If TLS is used, create certificates in `directory`/tls, and add TLS to the name."""
+        if self._use_tls:
+            self.tls = create_certificates(directory / "tls", range(1, nodes + 1))
+            self.name += ", TLS"
 
     def processes(self) -> list[int]:
         return [process.pid for process in self._group.running]

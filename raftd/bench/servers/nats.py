@@ -19,6 +19,7 @@ from raftd.bench.servers.base import (
     parse_version,
 )
 from raftd.testing.local_cluster import free_ports
+from raftd.testing.secure_cluster import CLIENT_NAME
 
 _NODES = 3
 #: Request timeout in seconds. JetStream does not reply while it has no leader.
@@ -41,8 +42,8 @@ class NatsServer(ExternalServer):
 
     protocol = "nats"
 
-    def __init__(self, data: Path | None, fsync: bool = False) -> None:
-        super().__init__(data)
+    def __init__(self, data: Path | None, fsync: bool = False, use_tls: bool = False) -> None:
+        super().__init__(data, use_tls)
         self._fsync = fsync
         self._tube: str | None = None  # the tube being measured
         self.durability = (
@@ -58,18 +59,21 @@ class NatsServer(ExternalServer):
                 "version 2.10 or later is required on PATH"
             )
         self.name = f"NATS JetStream {version}, {'fsync' if self._fsync else 'no fsync'}"
+        self._set_up_tls(directory, _NODES)
         self._ports, route_ports = free_ports(_NODES), free_ports(_NODES)
+        self.peer_addresses = [(HOST, port) for port in route_ports]
         self.addresses = [(HOST, port) for port in self._ports]
         routes = ", ".join(f"nats://{HOST}:{port}" for port in route_ports)
         sync = ", sync_interval: always" if self._fsync else ""
         self._group = stack.enter_context(ProcessGroup(self.name, directory))
         for node in range(_NODES):
             config = directory / f"{node}.conf"
+            client_tls, route_tls = _format_tls(node + 1) if self.tls else ("", "")
             config.write_text(
                 f"server_name: n{node}\nlisten: {HOST}:{self._ports[node]}\n"
                 f'jetstream {{ store_dir: "{node}", max_mem: 1G, max_file: 50G{sync} }}\n'
                 f"cluster {{ name: bench, listen: {HOST}:{route_ports[node]}, "
-                f"routes: [{routes}] }}\n"
+                f"routes: [{routes}]\n{route_tls}}}\n{client_tls}"
             )
             self._group.start(program, "-c", config)
         self._wait_until(lambda: all(map(is_listening, self.addresses)), "the listeners")
@@ -80,7 +84,7 @@ class NatsServer(ExternalServer):
             f"CONSUMER.DURABLE.CREATE.{tube}.{CONSUMER}", stream_name=tube, config=_CONSUMER
         )
         for address in self.addresses:
-            self._wait_until(partial(_is_ready, address, tube), "a reply from every node")
+            self._wait_until(partial(self._is_ready, address, tube), "a reply from every node")
         self._tube = tube
         self.addresses = [(HOST, self._ports[node]) for node in self._nodes_by_role()]
 
@@ -101,20 +105,29 @@ class NatsServer(ExternalServer):
         """Retry a JetStream API request until it succeeds, and return the reply."""
 
         def attempt() -> dict[str, Any] | None:
-            with _connect(self.addresses[0]) as connection:
+            with self._connect(self.addresses[0]) as connection:
                 reply = connection.request(subject, fields)
             return None if "error" in reply else reply
 
         return self._wait_until(attempt, subject)
 
+    def _connect(self, address: tuple[str, int]) -> closing[NatsConnection]:
+        connection = NatsConnection(address, "request", b"", self.tls)
+        connection.socket.settimeout(_RETRY_S)
+        return closing(connection)
 
-def _connect(address: tuple[str, int]) -> closing[NatsConnection]:
-    connection = NatsConnection(address, "request", b"")
-    connection.socket.settimeout(_RETRY_S)
-    return closing(connection)
+    def _is_ready(self, address: tuple[str, int], tube: str) -> bool:
+        with self._connect(address) as connection:
+            connection.check_ready(tube)
+        return True
 
 
-def _is_ready(address: tuple[str, int], tube: str) -> bool:
-    with _connect(address) as connection:
-        connection.check_ready(tube)
-    return True
+def _format_tls(node: int) -> tuple[str, str]:
+    """Return the settings for clients, and those for routes, which always verify certificates."""
+    # The default timeout of two seconds for a handshake is too short on a busy machine.
+    common = (
+        f'ca_file: "tls/ca.pem", cert_file: "tls/node-{node}.pem", '
+        f'key_file: "tls/node-{node}.key", timeout: 10'
+    )
+    users = f'authorization {{ users: [{{ user: "CN={CLIENT_NAME}" }}] }}\n'
+    return f"tls {{ {common}, verify_and_map: true }}\n{users}", f"tls {{ {common} }}\n"

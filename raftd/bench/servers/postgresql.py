@@ -22,6 +22,7 @@ from raftd.bench.servers.base import (
     run_program,
 )
 from raftd.testing.local_cluster import free_ports
+from raftd.testing.secure_cluster import CLIENT_NAME
 
 _SETTINGS = f"""
 listen_addresses = '{HOST}'
@@ -39,6 +40,14 @@ jit = off
 """
 #: Superuser logins are not allowed, because any local user can connect without a password.
 _ACCESS = f"host postgres,replication {USER} {HOST}/32 trust\n"
+_TLS_SETTINGS = """
+ssl = on
+ssl_ca_file = '../tls/ca.pem'
+ssl_cert_file = '../tls/node-1.pem'
+ssl_key_file = '../tls/node-1.key'
+"""
+_TLS_ACCESS = f"hostssl postgres,replication {USER} {HOST}/32 cert map=certificates\n"
+_TLS_USERS = f'certificates "{CLIENT_NAME}" {USER}\n'
 _CREATE_USER = f"CREATE USER {USER} REPLICATION; CREATE SCHEMA AUTHORIZATION {USER}\n"
 
 
@@ -47,8 +56,8 @@ class PostgresqlServer(ExternalServer):
 
     protocol = "postgresql"
 
-    def __init__(self, data: Path | None, standby: bool = False) -> None:
-        super().__init__(data)
+    def __init__(self, data: Path | None, standby: bool = False, use_tls: bool = False) -> None:
+        super().__init__(data, use_tls)
         self._has_standby = standby
         self.durability = (
             "synced to disk on the primary and the standby; no automatic failover"
@@ -60,6 +69,7 @@ class PostgresqlServer(ExternalServer):
         postgres = _find_postgres()
         variant = ", sync standby" if self._has_standby else ""
         self.name = f"PostgreSQL {find_version(postgres)}{variant}"
+        self._set_up_tls(directory, 1)
         port, standby_port = free_ports(2)
         self.addresses = [(HOST, port)]
         account = _assign_owner(directory)
@@ -67,9 +77,7 @@ class PostgresqlServer(ExternalServer):
 
         run(postgres.with_name("initdb"), "--no-locale", "primary")
         run(postgres, "--single", "-D", "primary", "postgres", input=_CREATE_USER)
-        standbys = "synchronous_standby_names = '*'\n" if self._has_standby else ""
-        (directory / "primary/postgresql.conf").write_text(_SETTINGS + standbys)
-        (directory / "primary/pg_hba.conf").write_text(_ACCESS)
+        self._configure(directory / "primary")
         # SIGKILL would leave shared memory segments behind.
         self._group = stack.enter_context(ProcessGroup(self.name, directory, signal.SIGQUIT))
         self._group.start(postgres, "-D", "primary", "-p", str(port), **account)
@@ -78,7 +86,7 @@ class PostgresqlServer(ExternalServer):
         if self._has_standby:
             run(
                 postgres.with_name("pg_basebackup"),
-                f"--dbname=hostaddr={HOST} port={port} user={USER}",
+                f"--dbname=hostaddr={HOST} port={port} user={USER} {self._format_tls()}",
                 *("--pgdata=standby", "--write-recovery-conf", "--checkpoint=fast"),
                 *("--slot=standby", "--create-slot"),
             )
@@ -88,6 +96,23 @@ class PostgresqlServer(ExternalServer):
                 "the standby",
             )
 
+    def _configure(self, primary: Path) -> None:
+        settings = _SETTINGS + (_TLS_SETTINGS if self.tls else "")
+        standbys = "synchronous_standby_names = '*'\n" if self._has_standby else ""
+        (primary / "postgresql.conf").write_text(settings + standbys)
+        (primary / "pg_hba.conf").write_text(_TLS_ACCESS if self.tls else _ACCESS)
+        (primary / "pg_ident.conf").write_text(_TLS_USERS)
+
+    def _format_tls(self) -> str:
+        """Return the TLS parameters for the standby's connection to the primary."""
+        if self.tls is None:
+            return ""
+        ca, certificate, key = self.tls
+        return (
+            f"host=localhost sslmode=verify-full sslrootcert='{ca}' sslcert='{certificate}' "
+            f"sslkey='{key}'"
+        )
+
     def prepare(self, tube: str) -> None:
         self._query(SCHEMA.format(tube=tube))
 
@@ -95,7 +120,7 @@ class PostgresqlServer(ExternalServer):
         return int(self._query(f'SELECT count(*) FROM "{tube}"')[0])
 
     def _query(self, sql: str) -> list[bytes]:
-        with closing(PostgresqlConnection(self.addresses[0])) as connection:
+        with closing(PostgresqlConnection(self.addresses[0], tls=self.tls)) as connection:
             return connection.query(sql)
 
 
@@ -107,12 +132,13 @@ def _find_postgres() -> Path:
 
 
 def _assign_owner(directory: Path) -> dict[str, Any]:
-    """Make the server's user the owner of `directory`, and return the arguments for Popen.
+    """Give `directory` and its files to the server's user, and return the arguments for Popen.
 
     PostgreSQL cannot run as root. If the current user is root, the server runs as `nobody`.
     """
     if os.geteuid() != 0:
         return {}
     account = pwd.getpwnam("nobody")
-    os.chown(directory, account.pw_uid, account.pw_gid)
+    for path in (directory, *directory.rglob("*")):
+        os.chown(path, account.pw_uid, account.pw_gid)
     return {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": []}

@@ -17,12 +17,14 @@ _WORK_HELP = (
 )
 _AGAINST_HELP = (
     "Another server to measure in alternating rounds. Can be repeated. Servers that are not "
-    "installed are skipped. raftd-production has TLS, a user with a quota, a policy and workers."
+    "installed are skipped."
 )
 _OTHER_SYSTEMS = (
     *("nats-fsync", "rabbitmq", "postgresql-standby", "redis-wait"),
     *("nats", "postgresql", "redis", "beanstalkd"),
 )
+_WITH_TLS = ("nats-fsync-tls", "rabbitmq-tls", "postgresql-standby-tls")
+_RAFTD_VARIANTS = ("raftd-production", "raftd-tls", "raftd-http")
 _FILE = click.Path(dir_okay=False, writable=True, path_type=Path)
 
 
@@ -110,9 +112,11 @@ _DATA = click.option(
 )
 @click.option(
     "--against",
-    type=click.Choice([*_OTHER_SYSTEMS, "raftd-production", "raftd-tls", "raftd-http", "all"]),
+    type=click.Choice([*_OTHER_SYSTEMS, *_WITH_TLS, *_RAFTD_VARIANTS, "all"]),
     multiple=True,
-    help=_AGAINST_HELP,
+    help=f"{_AGAINST_HELP} raftd-production has TLS, a user with a quota, a policy and workers. "
+    "The other systems with -tls have TLS on all connections, and a user. all: the other systems "
+    "without TLS.",
 )
 @click.option(
     "--comparison",
