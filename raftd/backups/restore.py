@@ -46,7 +46,7 @@ def restore(
 ) -> Meta:
     """Create `directory` from a backup, with `node` as the only member of a new cluster.
 
-    Sessions are not restored, so reserved jobs become ready. With `new_token_file`, no token is
+    Sessions are not restored, so their jobs become ready. With `new_token_file`, no token is
     restored, and a new operator token is written to this file. `warn` receives warnings about the
     clock and the restored credentials. Raises RaftdError or OSError, in which case nothing is
     changed.

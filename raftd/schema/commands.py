@@ -3,10 +3,10 @@
 Times are durations in milliseconds of log time. A command identifies its session (the connection)
 by a per-gateway number. A session is opened by its first command.
 
-The list of commands is frozen: a new feature is an operation (`operations.py`), which a connection
-submits in `Perform` and a client session in `SessionRequest`. The other commands are the short ones
-of the line protocol, those for sessions and users, those that only a node sends, and those that
-operations have replaced. The last group still decodes, and is sent only by `fallback.py`.
+A new feature is an operation (`operations.py`), which a connection submits in `Perform` and a
+client session in `SessionRequest`. The other commands are the short ones of the line protocol,
+those for sessions and users, those that only a node sends (such as `PutRun` and `SetAside`), and
+those that operations have replaced. The last group is sent only by `fallback.py`.
 """
 
 from __future__ import annotations

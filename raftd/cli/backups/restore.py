@@ -33,10 +33,12 @@ def restore(
 
     The node's data directory must be empty. The command prints instructions for starting the nodes.
 
-    Reserved jobs become ready. New job ids and reservation tokens are higher than all that the old
-    cluster has issued, provided that the clock is correct. Users are also restored, with all tokens
-    that were valid at the time of the backup, even if they have been revoked since. The command
-    lists these tokens.
+    Reserved jobs become ready; those reserved over HTTP or detached from their client, only when
+    their time to run expires.
+
+    New job ids and reservation tokens are higher than all that the old cluster has issued, provided
+    that the clock is correct. Users are also restored, with all tokens that were valid at the time
+    of the backup, even if they have been revoked since. The command lists these tokens.
     """
     from raftd.backups.restore import restore as restore_backup
     from raftd.config import choose_node, load
