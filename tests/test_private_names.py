@@ -62,7 +62,13 @@ USED = [
     (
         "raftd.celery.backend",
         "celery.backends.base:KeyValueStoreBackend",
-        ("_ensure_not_eager", "_get_task_meta_for", "_set_with_state"),
+        (
+            "_ensure_not_eager",
+            "_get_result_meta",
+            "_get_task_meta_for",
+            "_set_with_state",
+            "_store_result",
+        ),
     ),
     ("raftd.celery.backend", "celery.result:AsyncResult", ("_cache", "_maybe_set_cache")),
     ("raftd.celery.pools", "celery.concurrency.asynpool:AsynPool", ("_cache",)),
