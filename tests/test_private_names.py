@@ -29,16 +29,6 @@ USED = [
         "twisted.internet.tcp:Connection",
         ("_tempDataBuffer", "_tempDataLen", "dataBuffer", "offset", "writeSomeData"),
     ),
-    (
-        "raftd.server.runtime.sockets",
-        "twisted.protocols.tls:TLSMemoryBIOProtocol",
-        ("_appSendBuffer",),
-    ),
-    (
-        "raftd.server.tls",
-        "twisted.protocols.tls:TLSMemoryBIOProtocol",
-        ("_flushSendBIO", "_shutdownTLS", "wrappedProtocol"),
-    ),
     ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
     (
         "raftd.web.http.site",

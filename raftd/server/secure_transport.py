@@ -1,0 +1,199 @@
+"""A TLS connection on top of a Twisted transport.
+
+It uses `ssl.SSLObject`, which needs much less CPU time per record than Twisted's wrapper and
+pyOpenSSL.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from cryptography import x509
+from twisted.internet.interfaces import IHandshakeListener
+from twisted.internet.main import CONNECTION_LOST
+from twisted.internet.protocol import connectionDone
+from twisted.protocols.policies import ProtocolWrapper
+from twisted.python.failure import Failure
+
+from raftd.pki.certificates import Context, describe_verify_error
+from raftd.server.runtime.sockets import unsent
+
+#: The maximum plain text size of a TLS record.
+_RECORD_BYTES = 16 << 10
+
+
+class SecureTransport(ProtocolWrapper):
+    """A TLS connection. The wrapped protocol receives data only from a trusted remote side."""
+
+    transport: Any
+    wrappedProtocol: Any
+    is_secure = True  # used by `runtime/sockets.py`
+    #: The verified remote certificate, if there is one.
+    certificate: x509.Certificate | None = None
+    #: The reason why the remote certificate is not trusted, or "".
+    verify_error = ""
+    #: The number of unsent bytes when the remote side closed the TLS session, or None until then.
+    unsent_at_close: int | None = None
+    _is_established = False  # the handshake has succeeded
+    _is_closing = False  # the closing alert has been sent
+    _has_ended = False  # nothing more is read or written
+    _has_producer = False
+    _reason: Failure | None = None
+
+    def __init__(self, factory: Any, protocol: Any, context: Context) -> None:
+        super().__init__(factory, protocol)
+        #: Data that was written before the end of the handshake.
+        self.early_data: list[bytes] = []
+        self._context = context
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
+
+    def makeConnection(self, transport: Any) -> None:
+        super().makeConnection(transport)
+        self.dataReceived(b"")  # a client starts the handshake
+
+    def dataReceived(self, data: bytes) -> None:
+        if self._has_ended:
+            return
+        self._incoming.write(data)
+        was_established, is_closed, error = self._is_established, False, None
+        parts = []
+        # Decrypt everything first: the protocol may close the connection, and `unwrap` fails if
+        # there are unread records.
+        try:
+            if not was_established:
+                self._shake_hands()
+            # OpenSSL does not read ahead, and each call returns a whole record.
+            while self._incoming.pending and not is_closed:
+                parts.append(part := self._tls.read(_RECORD_BYTES))
+                is_closed = not part
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLZeroReturnError:
+            is_closed = True
+        except ssl.SSLError as raised:
+            error = raised.with_traceback(None)  # the traceback would form a reference cycle
+        if self._outgoing.pending:
+            self.transport.write(self._outgoing.read())
+        if self._is_established and not was_established:
+            self._handshake_completed()
+        if (data := b"".join(parts)) and not self._has_ended:
+            self.wrappedProtocol.dataReceived(data)
+        if error is not None:
+            self._end(error)
+        elif is_closed:
+            # The response to a close is not application data, and often cannot be sent.
+            self.unsent_at_close = unsent(self)
+            self._send_closing_alert()
+            self._end()
+
+    def _shake_hands(self) -> None:
+        """Continue the handshake. Raises SSLWantReadError until it is complete."""
+        try:
+            self._tls.do_handshake()
+        except ssl.SSLCertVerificationError as error:
+            self.verify_error = describe_verify_error(error.verify_code)
+            raise
+        if encoded := self._tls.getpeercert(binary_form=True):
+            try:
+                certificate = x509.load_der_x509_certificate(encoded)
+                self.verify_error = self._context.admit(self, certificate)
+            except (ValueError, x509.InvalidVersion):  # OpenSSL is more tolerant
+                self.verify_error = "the certificate is malformed"
+            if self.verify_error:
+                self._outgoing.read()  # do not confirm the handshake
+                raise ssl.SSLError(self.verify_error)
+            self.certificate = certificate
+        self._is_established = True
+
+    def _handshake_completed(self) -> None:
+        early_data, self.early_data = self.early_data, []
+        self.writeSequence(early_data)
+        if IHandshakeListener.providedBy(self.wrappedProtocol):
+            self.wrappedProtocol.handshakeCompleted()
+        self._close_if_requested()
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Like `write`, but return the output instead of passing it to the underlying transport."""
+        if self._has_ended or self._is_closing or not data:
+            return b""
+        if not self._is_established:
+            if not self.disconnecting:
+                self.early_data.append(data)
+            return b""
+        try:
+            if len(data) <= _RECORD_BYTES:
+                self._tls.write(data)
+                return self._outgoing.read()
+            # A MemoryBIO never shrinks, so pass only one record through it at a time.
+            view, records = memoryview(data), []
+            for start in range(0, len(data), _RECORD_BYTES):
+                self._tls.write(view[start : start + _RECORD_BYTES])
+                records.append(self._outgoing.read())
+            return b"".join(records)
+        except ssl.SSLError as error:
+            self._end(error.with_traceback(None))
+            return b""
+
+    def write(self, data: bytes) -> None:
+        if records := self.encrypt(data):
+            self.transport.write(records)
+
+    def writeSequence(self, data: Iterable[bytes]) -> None:
+        self.write(b"".join(data))
+
+    def registerProducer(self, producer: Any, streaming: bool) -> None:
+        self.transport.registerProducer(producer, streaming)
+        self._has_producer = True
+
+    def unregisterProducer(self) -> None:
+        if self._has_producer:
+            self._has_producer = False
+            self.transport.unregisterProducer()
+            self._close_if_requested()
+
+    def loseConnection(self) -> None:
+        """Send the closing alert after all data. The socket stays open until the remote side
+        responds, because closing it with unread data would reset the connection."""
+        if self.disconnecting or not self.connected:
+            return
+        if not self._is_established and not self.early_data:
+            self.abortConnection()
+        self.disconnecting = True
+        self._close_if_requested()
+
+    def abortConnection(self) -> None:
+        self.disconnecting = self._has_ended = True
+        self.transport.abortConnection()
+
+    def _close_if_requested(self) -> None:
+        if self.disconnecting and self._is_established and not self._has_producer:
+            self._send_closing_alert()
+
+    def _send_closing_alert(self) -> None:
+        if self._is_closing or self._has_ended:
+            return
+        self._is_closing = True
+        with suppress(ssl.SSLError):  # usually SSLWantReadError, for the response
+            self._tls.unwrap()
+        self.transport.write(self._outgoing.read())
+
+    def _end(self, error: ssl.SSLError | None = None) -> None:
+        """Close the underlying transport after it has sent its data."""
+        if error is not None:
+            self._reason = Failure(error)
+        self._has_ended = True
+        # Twisted would resume a paused producer instead of closing the connection.
+        self.unregisterProducer()
+        self.transport.loseConnection()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        if not self._has_ended:  # there was no closing alert
+            reason = Failure(CONNECTION_LOST)
+        self._has_ended, self.connected = True, False
+        reason, self._reason = self._reason or reason, None
+        super().connectionLost(reason)
