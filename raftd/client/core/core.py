@@ -30,6 +30,7 @@ from raftd.errors import RaftdError
 from raftd.limits import MAX_JOBS_PER_OPERATION
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import ATTEMPTS_LEVEL
 
 #: Seconds to wait for a node to confirm the end of the session.
 END_TIMEOUT_S = 2.0
@@ -181,7 +182,8 @@ class Core(Requests):
         self, job: r.Job, now_s: float, subscription: Subscription | None = None
     ) -> Reservation:
         key = job.id, job.token
-        reservation = Reservation(job, key, subscription, subscription.id if subscription else 0)
+        subscription_id = subscription.id if subscription else 0
+        reservation = Reservation(job, key, subscription, subscription_id, now_s)
         reservation.cancelled = job.is_cancelled
         reservation.schedule_touch(now_s)
         return self.reservations.setdefault(key, reservation)
@@ -238,7 +240,8 @@ class Core(Requests):
         reservation.touch_s = 0.0  # a touch recovers a notice that has arrived in the meantime
         self.reservations[reservation.key] = reservation
         subscription = reservation.subscription
-        if subscription is not None and subscription.id == reservation.subscription_id:
+        if subscription is not None and subscription.id:
+            reservation.subscription_id = subscription.id  # `hand_back` may have changed it
             subscription.delivered += 1
             subscription.unsent_credit -= 1
 
@@ -350,8 +353,10 @@ class Core(Requests):
                 too_many = Refused("this client has too many subscriptions")
                 subscription.fail(reply if isinstance(reply, RaftdError) else too_many)
 
+        credit = max(0, subscription.prefetch - subscription.delivered)
+        subscription.unsent_credit = min(0, subscription.prefetch - subscription.delivered)
         subscribe = operations.Subscribe(
-            subscription.tubes, subscription.prefetch, subscription.concurrency, reports_start=True
+            subscription.tubes, credit, subscription.concurrency, reports_start=True
         )
         # The id is needed now, because jobs can arrive before the reply.
         subscription.id = self._send_now(subscribe, now_s, reply_received)
@@ -440,7 +445,8 @@ class Core(Requests):
         """Change the maximum number of reserved jobs. Any excess jobs stay reserved."""
         if subscription.id:
             subscription.unsent_credit += prefetch - subscription.prefetch
-            self._send_credit(subscription)
+            if subscription.unsent_credit > 0:
+                self._send_credit(subscription)
         subscription.prefetch = prefetch
         self._send(now_s)
 
@@ -452,12 +458,58 @@ class Core(Requests):
             self._send_credit(subscription)
             self._send(now_s)
 
+    @property
+    def spares_prefetched(self) -> bool:
+        """Whether the cluster counts no failed attempt for the prefetched jobs of a lost client."""
+        return self._level >= ATTEMPTS_LEVEL
+
+    def find_delivered(self, subscription: Subscription) -> list[Reservation]:
+        """Return the jobs that the program has received and not finished."""
+        return [
+            reservation
+            for reservation in self.reservations.values()
+            if reservation.subscription is subscription and reservation.is_delivered
+        ]
+
+    def hand_back(self, subscription: Subscription, concurrency: int, now_s: float) -> bool:
+        """Release the prefetched jobs, and reserve only `concurrency` jobs from now on.
+
+        Credit cannot be withdrawn, so this replaces the subscription in the cluster. Its `prefetch`
+        is 0 until the jobs in transit have been released too, so that no later job overtakes them.
+        Return False and change nothing if the operations cannot be sent now.
+        """
+
+        def cancelled(result: object) -> None:
+            self._cancelled(result)
+            if not subscription.is_closed:
+                self.set_prefetch(subscription, concurrency, self._link.received_s)
+
+        if not self.is_attached or self._unsent or self._deletes.callbacks:
+            return False
+        subscription.unsent_credit = 0
+        self._send_credit(subscription)  # confirm the deliveries, or the cancel would list them
+        self._send(now_s)
+        # Cancel first, so that the released jobs do not return to this subscription.
+        del self._subscriptions[subscription.id]
+        self._cancelling += 1
+        self._send_now(operations.Cancel(subscription.id), now_s, cancelled)
+        self._release_ready(subscription)
+        self._send(now_s)
+        subscription.concurrency = concurrency
+        subscription.prefetch = subscription.received = 0
+        self._subscribe(subscription, now_s)
+        for reservation in self.find_delivered(subscription):
+            reservation.subscription_id = subscription.id
+        return True
+
+    def _release_ready(self, subscription: Subscription) -> None:
+        self._release([held.key for held in subscription.ready if not held.lost])
+        subscription.ready.clear()
+
     def unsubscribe(self, subscription: Subscription, now_s: float) -> None:
         """End a subscription, and release the jobs that the program has not received."""
         subscription.is_closed = True
-        keys = [reservation.key for reservation in subscription.ready if not reservation.lost]
-        subscription.ready.clear()
-        self._release(keys)
+        self._release_ready(subscription)
         if subscription in self._unsent_subscriptions:
             self._unsent_subscriptions.remove(subscription)
         if self._subscriptions.pop(subscription.id, None) is not None:

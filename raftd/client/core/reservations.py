@@ -65,8 +65,9 @@ class Reservation(msgspec.Struct, eq=False):
     job: r.Job
     key: operations.JobAndToken
     subscription: Subscription | None
-    #: The subscription's id when the job arrived. The id changes with the session.
+    #: The id of the subscription that receives the job's credit. A new session has other ids.
     subscription_id: int
+    arrived_s: float = 0.0
     #: Time of the next automatic touch.
     touch_s: float = 0.0
     #: Whether the reservation ended unexpectedly.
