@@ -27,7 +27,8 @@ class WorkOptions(msgspec.Struct, frozen=True):
 
     `retry_delay_s` is the delay before a failed job is retried, or None for a growing delay.
     `grace_s` is the grace period after a stop signal. `concurrency` limits the number of running
-    jobs. `prefetch` limits the number of reserved jobs and must be at least `concurrency`.
+    jobs. `prefetch` limits the number of reserved jobs and must be at least `concurrency`. With
+    `adapts_prefetch`, the limit rises while jobs are short.
     `stop_timeout_s` is the time that a function has to return after a cancellation or a time limit.
     With `is_burst`, the worker exits when no job is ready. A process is replaced after `max_jobs`
     jobs, or above `max_memory_mib`.
@@ -38,6 +39,7 @@ class WorkOptions(msgspec.Struct, frozen=True):
     retry_delay_s: float | None
     concurrency: int
     prefetch: int
+    adapts_prefetch: bool
     grace_s: float
     log_tracebacks: bool
     stop_timeout_s: float

@@ -86,6 +86,11 @@ class Attempt:
         self._rejections = 0
 
     @property
+    def duration_s(self) -> float:
+        """The time for which the function has run."""
+        return (self._ended_s or time.monotonic()) - self._started_s
+
+    @property
     def is_overdue(self) -> bool:
         """Whether the time limit has passed according to the worker's clock."""
         limit_s = self.job.time_limit
@@ -296,8 +301,7 @@ class Attempt:
         attempt = f", attempt {job.attempts + 1}" if job.attempts else ""
         text = describe_error(detail)
         reason = f": {printable(text)}" if text else ""
-        elapsed_s = (self._ended_s or time.monotonic()) - self._started_s
-        return f"job {job.id} in tube {job.tube}: {event}, {elapsed_s:.3f} s{attempt}{reason}"
+        return f"job {job.id} in tube {job.tube}: {event}, {self.duration_s:.3f} s{attempt}{reason}"
 
 
 def _check_value(value: object) -> object:

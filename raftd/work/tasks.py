@@ -27,6 +27,7 @@ from raftd.work.options import (
 )
 from raftd.work.outcome import Attempt
 from raftd.work.policies import PolicyReader
+from raftd.work.prefetch import Prefetcher
 from raftd.work.recycling import Recycling
 from raftd.work.signals import handle_stop_signals, leave_signals_to_main_thread
 
@@ -54,6 +55,7 @@ class Tasks:
         self._stop_reserving: Callable[[], None] = lambda: None
         self._client = AsyncClient(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
         self.policies = PolicyReader(self._client)
+        self._prefetcher: Prefetcher | None = None
         self._abandoned = AbandonedCalls()
         self._executor = AttemptExecutor()
         self._slots = asyncio.Semaphore(options.concurrency)
@@ -159,6 +161,9 @@ class Tasks:
                 *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
             )
             reserve, self._stop_reserving = partial(anext, jobs, None), jobs.stop
+            if options.adapts_prefetch:
+                self._prefetcher = Prefetcher(self._client, jobs._subscription)
+                self._adjust_prefetch(self._prefetcher)
         try:
             while await self._slots.acquire() and self._recycling.allow_reserve():
                 if (job := await reserve()) is None:
@@ -169,6 +174,12 @@ class Tasks:
             await self._wait_for_tasks(inf)  # only a signal limits the time of running functions
         finally:
             self._stop_reserving()
+
+    def _adjust_prefetch(self, prefetcher: Prefetcher) -> None:
+        if not self._client.core.is_closed:
+            asyncio.get_running_loop().call_later(
+                prefetcher.adjust(), self._adjust_prefetch, prefetcher
+            )
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
@@ -196,6 +207,8 @@ class Tasks:
     def _call_ended(self, attempt: Attempt) -> None:
         self._calls.remove(attempt)
         self._heartbeat.call_ended(attempt)
+        if self._prefetcher is not None:
+            self._prefetcher.job_ended(attempt)
         if self._recycling.check_memory():
             self._stop_reserving()
         self._slots.release()  # the next job does not wait for the commit of this outcome

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count
+from math import inf
 from queue import Empty, SimpleQueue
 
 from raftd.client.blocking import Client, Job
@@ -19,6 +20,7 @@ from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
 from raftd.work.outcome import Attempt
 from raftd.work.policies import PolicyReader
+from raftd.work.prefetch import Prefetcher
 from raftd.work.recycling import Recycling
 from raftd.work.signals import handle_stop_signals
 
@@ -62,6 +64,7 @@ class Threads:
         #: Waits for the next job, and returns None when the worker stops.
         self._reserve: Callable[[], Job | None] = lambda: None
         self._stop_reserving: Callable[[], None] = lambda: None
+        self._prefetcher: Prefetcher | None = None
         #: Attempts whose outcome has not been committed and logged yet.
         self._running: set[Attempt] = set()
         #: Attempts whose function has not returned. The thread that removes an attempt reports it.
@@ -123,6 +126,8 @@ class Threads:
                 *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
             )
             self._reserve = partial(next, jobs, None)
+            if options.adapts_prefetch:
+                self._prefetcher = Prefetcher(self._client, jobs._subscription)
             return jobs.stop
         burst, lock = Burst(self._client, options.tubes, self._policies), threading.Lock()
 
@@ -144,13 +149,16 @@ class Threads:
         If a thread failed, re-raise its exception.
         """
         check_s = 0.0
+        adjust_s = 0.0 if self._prefetcher is not None else inf
         while (self._threads or self._running) and not is_over():
             if (now_s := time.monotonic()) >= check_s:
                 check_s = now_s + _CHECK_INTERVAL_S
                 self._replace_stuck_threads(now_s)
                 self._repeat_deletes(now_s)
+            if self._prefetcher is not None and now_s >= adjust_s:
+                adjust_s = now_s + self._prefetcher.adjust()
             try:
-                event = self._events.get(timeout=check_s - now_s)
+                event = self._events.get(timeout=min(check_s, adjust_s) - now_s)
             except Empty:
                 continue
             match event:
@@ -172,6 +180,8 @@ class Threads:
             return
         if attempt.log_outcome(problem, self._options.log_tracebacks):
             self._failures.put(attempt)
+        if self._prefetcher is not None:
+            self._prefetcher.job_ended(attempt)
         self._running.discard(attempt)
         self._log_slots.release()
 

@@ -55,8 +55,8 @@ _EXIT_TIMEOUT_S = 3.0
 @click.option(
     "--prefetch",
     type=click.IntRange(1, 1_000),
-    help="Number of jobs to reserve at the same time. Increase it for short jobs.  "
-    "[default: --threads]",
+    help="Fixed number of jobs to reserve at the same time, including running jobs.  "
+    "[default: --threads, and more while a function's jobs are short]",
 )
 @click.option(
     "--processes",
@@ -169,6 +169,7 @@ def work(
         retry_delay_s=retry_delay,
         concurrency=threads,
         prefetch=max_reserved,
+        adapts_prefetch=prefetch is None and command is None,
         grace_s=grace,
         log_tracebacks=traceback,
         stop_timeout_s=stop_timeout,
