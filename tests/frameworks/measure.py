@@ -115,8 +115,15 @@ def measure_results(task, size=TASKS):
     return median(times), time_ms(chord([task.s(number) for number in range(size)], task.s()))
 
 
+def print_rounds(rounds, unit):
+    """Print the median and range of each name's values, and their ratio to the last name's."""
+    reference = median([*rounds.values()][-1])
+    for name, values in rounds.items():
+        middle, spread = median(values), f"{min(values):.1f} to {max(values):.1f}"
+        print(f"  {name}: {middle:.1f} {unit} ({spread}), ratio {middle / reference:.2f}")
+
+
 def compare_results(names):
-    """Print the median and range of each broker's times, and their ratio to the last broker's."""
     tasks, rounds = {}, {name: [] for name in names}
     with ExitStack() as stack:
         for name in names:
@@ -134,11 +141,7 @@ def compare_results(names):
                 gc.collect()  # a result contacts Redis when it is freed
     for index, title in enumerate(["from delay() to the result", f"chord of {TASKS} tasks"]):
         print(title)
-        reference = median(times[index] for times in rounds[names[-1]])
-        for name in names:
-            ms = [times[index] for times in rounds[name]]
-            spread = f"{min(ms):.1f} to {max(ms):.1f}"
-            print(f"  {name}: {median(ms):.1f} ms ({spread}), ratio {median(ms) / reference:.2f}")
+        print_rounds({name: [times[index] for times in rounds[name]] for name in names}, "ms")
 
 
 def measure(url, pids, restart):
