@@ -13,10 +13,10 @@ from raftd.client.calls.base import Call, T
 from raftd.client.verdicts import Bury, Retry, Snooze
 from raftd.testing.fake_jobs import OUTCOMES
 from raftd.work.bridge import run_blocking
-from raftd.work.burst import Burst
 from raftd.work.options import is_async
 from raftd.work.outcome import Attempt, OutcomeName
 from raftd.work.policies import PolicyReader
+from raftd.work.reserving.burst import Burst
 
 
 class JobRun(msgspec.Struct, frozen=True):

@@ -23,8 +23,8 @@ Invariants:
 Read `options.py` and `outcome.py`, then `threads.py` or `tasks.py`, which run ordinary and
 `async def` functions, and `abandoned.py` for functions that do not return. `commands/` runs a
 program for each job. `processes.py` supervises worker processes (`child.py`) through their
-`heartbeat.py`; `signals.py` and `recycling.py` stop them. `burst.py` and `dependencies.py` decide
-when a burst ends. `window.py` decides how many jobs to prefetch, and `prefetch.py` applies that.
+`heartbeat.py`; `signals.py` and `recycling.py` stop them. `reserving/` decides how many jobs to
+prefetch, and when a burst ends.
 """
 
 from __future__ import annotations

@@ -14,7 +14,6 @@ from typing import Any
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.errors import RaftdError
 from raftd.work.abandoned import RESTART_ADVICE, STUCK_STATUS, AbandonedCalls, format_stack
-from raftd.work.burst import Burst
 from raftd.work.executor import AttemptExecutor, current_attempt
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import (
@@ -27,8 +26,9 @@ from raftd.work.options import (
 )
 from raftd.work.outcome import Attempt
 from raftd.work.policies import PolicyReader
-from raftd.work.prefetch import Prefetcher
 from raftd.work.recycling import Recycling
+from raftd.work.reserving.burst import Burst
+from raftd.work.reserving.prefetch import Prefetcher
 from raftd.work.signals import handle_stop_signals, leave_signals_to_main_thread
 
 #: Seconds to wait for cancelled tasks after the grace period, and after a second signal.

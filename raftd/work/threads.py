@@ -15,13 +15,13 @@ from raftd.client.blocking import Client, Job
 from raftd.errors import RaftdError
 from raftd.work.abandoned import STUCK_STATUS, AbandonedCalls
 from raftd.work.bridge import run_blocking
-from raftd.work.burst import Burst
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
 from raftd.work.outcome import Attempt
 from raftd.work.policies import PolicyReader
-from raftd.work.prefetch import Prefetcher
 from raftd.work.recycling import Recycling
+from raftd.work.reserving.burst import Burst
+from raftd.work.reserving.prefetch import Prefetcher
 from raftd.work.signals import handle_stop_signals
 
 #: Maximum time in seconds that the main thread blocks, so that it can run signal handlers and find

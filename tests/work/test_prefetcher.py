@@ -11,7 +11,7 @@ from raftd.client.core.reservations import Subscription
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.wire import client as w
-from raftd.work.prefetch import Prefetcher
+from raftd.work.reserving.prefetch import Prefetcher
 from tests.client.core.harness import Peer, job
 
 SHORT_ATTEMPT = SimpleNamespace(duration_s=0.001, job=job(1))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.client import PolicyDocument
-from raftd.work.window import MAX_PREFETCHED, MAX_WAIT_S, Window, allows_prefetching
+from raftd.work.reserving.window import MAX_PREFETCHED, MAX_WAIT_S, Window, allows_prefetching
 
 
 def measure(window, now_s, jobs, duration_s, has_group=False):

@@ -11,7 +11,7 @@ from raftd.client.calls.base import Call
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.errors import RaftdError
 from raftd.work.outcome import Attempt
-from raftd.work.window import Window, allows_prefetching
+from raftd.work.reserving.window import Window, allows_prefetching
 
 #: Seconds between adjustments while the worker prefetches, and otherwise.
 _OPEN_INTERVAL_S = 0.05

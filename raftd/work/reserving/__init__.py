@@ -1,0 +1,9 @@
+"""How many jobs a worker reserves, and when it stops reserving.
+
+By default, a worker subscribes to its tubes. `window.py` decides how many jobs to prefetch, and
+`prefetch.py` applies that decision to the subscription. A prefetched job that does not start soon
+is handed back, so it never waits behind a slow job for long.
+
+With `--burst`, a worker requests jobs one at a time. `burst.py` and `dependencies.py` decide when
+the burst ends.
+"""
