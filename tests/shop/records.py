@@ -54,6 +54,8 @@ class RecordReader:
     def read(self):
         with self._path.open("rb") as file:
             file.seek(self._offset)
-            lines = [line for line in file if line.endswith(b"\n")]
-        self._offset += sum(map(len, lines))
-        return [json.loads(line) for line in lines]
+            data = file.read()
+        # The last line may be incomplete. Iterating over the file could return its end as a line.
+        complete = data[: data.rfind(b"\n") + 1]
+        self._offset += len(complete)
+        return [json.loads(line) for line in complete.splitlines()]
