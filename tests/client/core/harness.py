@@ -6,7 +6,9 @@ from random import Random
 from typing import Any
 
 from raftd.client.core.core import Core
+from raftd.client.core.reservations import Subscription
 from raftd.client.retry import Retry
+from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.wire import client as w
@@ -66,3 +68,48 @@ class Peer:
 
 def job(id: int, body: bytes = b"x", ttr_ms: int = 60_000) -> r.Job:
     return r.Job(id, id, "t", body, 1, ttr_ms, 0)
+
+
+class Subscriber(Peer):
+    """A client with a subscription that has received `jobs`."""
+
+    def __init__(self, *jobs):
+        super().__init__()
+        self.attach(level=8)
+        self.subscription = Subscription(["t"], 2, lambda: None)
+        self.core.subscribe(self.subscription, self.now_s)
+        (request,) = self.sent()
+        self.reply(request.id, r.Subscribed())
+        for number, pushed in enumerate(jobs, 1):
+            self.reply(request.id, r.Pushed(number, pushed))
+
+    def take(self):
+        return self.core.take(self.subscription, self.now_s)
+
+    def operations(self):
+        return [request.what for request in self.sent()]
+
+
+class FakeNode:
+    """A node that announces `members` and answers each put with the job id `job`."""
+
+    def __init__(self, members=(), cluster_id=b"own", job=1):
+        addresses = {n: MemberAddress(host, 1, port) for n, (host, port) in enumerate(members, 1)}
+        configuration = Configuration(cluster_id, tuple(addresses), addresses=addresses)
+        self._members = w.Members("c", 1, True, configuration, 1, 1)
+        self.job = job
+        self._decoder = FrameDecoder()
+
+    def answer(self, data):
+        self._decoder.feed(data)
+        return b"".join(map(self._answer_frame, iter(self._decoder.next_frame, None)))
+
+    def _answer_frame(self, body):
+        if body.startswith(b"raftd-client"):
+            return w.encode_hello(w.AttachedHello("c", 1, 99, 1, 2, 0, 5_000, 15_000))
+        request = w.decode_request(body)
+        is_put = isinstance(request, w.OperationRequest)
+        reply = r.InsertedMany(self.job, 1, False) if is_put else w.Done()
+        if isinstance(request, w.MembersRequest):
+            reply = self._members
+        return w.encode_response(w.Answer(request.id, 1, reply))

@@ -5,30 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raftd.client.core.reservations import Subscription
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from tests.client.core.harness import Peer, job
-
-
-class Subscriber(Peer):
-    """A client with a subscription that has received `jobs`."""
-
-    def __init__(self, *jobs):
-        super().__init__()
-        self.attach(level=8)
-        self.subscription = Subscription(["t"], 2, lambda: None)
-        self.core.subscribe(self.subscription, self.now_s)
-        (request,) = self.sent()
-        self.reply(request.id, r.Subscribed())
-        for number, pushed in enumerate(jobs, 1):
-            self.reply(request.id, r.Pushed(number, pushed))
-
-    def take(self):
-        return self.core.take(self.subscription, self.now_s)
-
-    def operations(self):
-        return [request.what for request in self.sent()]
+from tests.client.core.harness import Subscriber, job
 
 
 def limited(id):

@@ -13,37 +13,10 @@ import pytest
 from raftd.client.core.core import Core
 from raftd.client.retry import Retry
 from raftd.raft.admin_results import AdminOutcome
-from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema import replies as r
 from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
-from tests.client.core.harness import PUT
+from tests.client.core.harness import PUT, FakeNode
 from tests.client.variants import VARIANTS
-
-
-class FakeNode:
-    """A node that announces `members` and answers each put with the job id `job`."""
-
-    def __init__(self, members=(), cluster_id=b"own", job=1):
-        addresses = {n: MemberAddress(host, 1, port) for n, (host, port) in enumerate(members, 1)}
-        configuration = Configuration(cluster_id, tuple(addresses), addresses=addresses)
-        self._members = w.Members("c", 1, True, configuration, 1, 1)
-        self.job = job
-        self._decoder = FrameDecoder()
-
-    def answer(self, data):
-        self._decoder.feed(data)
-        return b"".join(map(self._answer_frame, iter(self._decoder.next_frame, None)))
-
-    def _answer_frame(self, body):
-        if body.startswith(b"raftd-client"):
-            return w.encode_hello(w.AttachedHello("c", 1, 99, 1, 2, 0, 5_000, 15_000))
-        request = w.decode_request(body)
-        is_put = isinstance(request, w.OperationRequest)
-        reply = r.InsertedMany(self.job, 1, False) if is_put else w.Done()
-        if isinstance(request, w.MembersRequest):
-            reply = self._members
-        return w.encode_response(w.Answer(request.id, 1, reply))
 
 
 def talk(core, node, now_s):

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from tests.client.core.harness import job
-from tests.client.core.test_attempts import Subscriber
+from tests.client.core.harness import Subscriber, job
 
 
 def hand_back(peer):

@@ -13,8 +13,7 @@ from raftd.client.retry import Retry
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.testing.local_cluster import LocalCluster
-from tests.client.core.harness import PUT
-from tests.client.core.test_discovery import FakeNode
+from tests.client.core.harness import PUT, FakeNode
 from tests.client.variants import VARIANTS
 
 MEMBERS = LEADER, FOLLOWER = ("127.0.0.1", 1), ("127.0.0.1", 2)
