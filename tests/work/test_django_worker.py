@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from collections import Counter
 
 import pytest
 
-from raftd.testing.local_cluster import wait_for
 from tests.work.django_project import WORKER, DjangoProject
 
 pytest.importorskip("django", reason="requires pip install 'raftd[django]'")
@@ -66,13 +64,3 @@ def test_call_command_runs_tasks_in_the_calling_process(project, workers):
         "print(os.getpid()); call_command('raftd_worker', '--burst')"
     )
     assert project.run([sys.executable, "-c", code]).stdout == workers.notes()
-
-
-def test_short_tasks_are_prefetched(project, queue, workers):
-    project.enqueue(*["time.sleep(0.001)"] * 2_000)
-    with subprocess.Popen(WORKER, stderr=subprocess.DEVNULL, **project.popen) as worker:
-        try:
-            wait_for(lambda: queue.stats(workers.tube).reserved > 2, 30, "tasks are prefetched")
-        finally:
-            worker.terminate()
-    assert (worker.returncode, queue.stats(workers.tube).reserved) == (0, 0)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
+
 import pytest
 
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import url
+from tests.work.django_project import WORKER, DjangoProject
 from tests.work.harness import count_workers
 
 pytestmark = pytest.mark.load
@@ -30,6 +33,14 @@ async def sleep_async(job):
     await asyncio.sleep(begin(job))
 """
 SHORT, SLOW = "0.001", "10"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """A separate node, because other tests peek at every job id of the shared node."""
+    with LocalCluster(tmp_path_factory.mktemp("prefetch"), 1, session_timeout_ms=1_000) as cluster:
+        cluster.leader()
+        yield cluster
 
 
 @pytest.fixture(params=["sleep", "sleep_async"])
@@ -174,3 +185,15 @@ def test_new_limit_ends_the_prefetching(function, queue, workers):
 
     wait_for(has_ended, 30, "the prefetching has ended")
     assert queue.stats(workers.tube).ready
+
+
+def test_django_worker_prefetches(queue, workers):
+    pytest.importorskip("django", reason="requires pip install 'raftd[django]'")
+    project = DjangoProject(workers.directory, workers.url, workers.tube)
+    project.enqueue(*["time.sleep(0.001)"] * 2_000)
+    with subprocess.Popen(WORKER, stderr=subprocess.DEVNULL, **project.popen) as worker:
+        try:
+            wait_for_prefetching(queue, workers)
+        finally:
+            worker.terminate()
+    assert (worker.returncode, queue.stats(workers.tube).reserved) == (0, 0)

@@ -1,4 +1,4 @@
-"""How many jobs a worker prefetches by default. This module has no clock and performs no I/O.
+"""The default number of jobs that a worker prefetches. This module has no clock and no I/O.
 
 Prefetching hides the commit between two jobs, which matters only if the jobs are short. A
 prefetched job is unavailable to other workers, so a worker holds only the jobs that it expects to
