@@ -84,12 +84,12 @@ def test_short_jobs_do_not_wait_behind_slow_jobs(function, queue, workers):
         workers.start(function)
     wait_for(lambda: count_workers(queue, workers) == 3, 30, "the workers have subscribed")
     short = put_short_jobs(queue, workers, 2)
-    wait_for_prefetching(queue, workers)
-    slow = queue.put_many(workers.tube, [SLOW] * 2, priority=0)
-    wait_for_starts(workers, len(short) + 2)
+    last = queue.put_many(workers.tube, [SLOW, *[SHORT] * 50] * 2)
+    slow = last[::51]
+    wait_for_starts(workers, len(short) + len(last))
     starts = read_starts(workers)
     assert [queue.peek(id).state for id in slow] == ["reserved"] * 2
-    assert sorted(id for id, _, _ in starts) == [*short, *slow]
+    assert sorted(id for id, _, _ in starts) == [*short, *last]
     assert {attempts for _, _, attempts in starts} == {0}
     assert any(reserves > 1 for _, reserves, _ in starts), "no job was handed back"
 
