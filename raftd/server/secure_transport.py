@@ -31,7 +31,7 @@ class SecureTransport(ProtocolWrapper):
     transport: Any
     wrappedProtocol: Any
     is_secure = True  # used by `runtime/sockets.py`
-    #: The verified remote certificate, if there is one.
+    #: The verified remote certificate, or None.
     certificate: x509.Certificate | None = None
     #: The reason why the remote certificate is not trusted, or "".
     verify_error = ""
@@ -192,7 +192,7 @@ class SecureTransport(ProtocolWrapper):
         self.transport.loseConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        if not self._has_ended:  # there was no closing alert
+        if not self._has_ended:  # the remote side sent no closing alert
             reason = Failure(CONNECTION_LOST)
         self._has_ended, self.connected = True, False
         reason, self._reason = self._reason or reason, None

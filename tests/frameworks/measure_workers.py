@@ -143,9 +143,9 @@ def measure(kind, number, seconds, directory):
         with ProcessGroup(kind.package, directory) as worker:
             worker.start(sys.executable, "-m", *queue.command, env=environment)
             wait_for(lambda: worker.check() or calls.stat().st_size, WAIT_S, "the first job")
-            time.sleep(WARM_UP_S)
+            time.sleep(WARM_UP_S)  # exclude the start of the worker
             before, started_s = queue.count_unfinished(), time.monotonic()
-            time.sleep(seconds)
+            time.sleep(seconds)  # the measured interval
             after, elapsed_s = queue.count_unfinished(), time.monotonic() - started_s
             worker.running[0].terminate()
             worker.running[0].wait(WAIT_S)

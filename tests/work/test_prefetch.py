@@ -27,7 +27,7 @@ def begin(job):
     return float(job.text)
 
 def sleep(job):
-    time.sleep(begin(job))
+    time.sleep(begin(job))  # the body is the duration of the job
 
 async def sleep_async(job):
     await asyncio.sleep(begin(job))
@@ -190,7 +190,7 @@ def test_new_limit_ends_the_prefetching(function, queue, workers):
 def test_django_worker_prefetches(queue, workers):
     pytest.importorskip("django", reason="requires pip install 'raftd[django]'")
     project = DjangoProject(workers.directory, workers.url, workers.tube)
-    project.enqueue(*["time.sleep(0.001)"] * 2_000)
+    project.enqueue(*["time.sleep(0.001)"] * 2_000)  # short tasks
     with subprocess.Popen(WORKER, stderr=subprocess.DEVNULL, **project.popen) as worker:
         try:
             wait_for_prefetching(queue, workers)

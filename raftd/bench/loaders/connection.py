@@ -40,6 +40,7 @@ class LoadConnection(ABC):
                 plain.close()
                 raise
 
+    # This method is empty instead of abstract, because most protocols start with the handshake.
     def _negotiate_tls(self) -> None:  # noqa: B027
         """Exchange the messages that precede the TLS handshake, if the protocol has any."""
 

@@ -1,4 +1,4 @@
-"""How many jobs a worker reserves, and when it stops reserving.
+"""The reservation of a worker's jobs: prefetching and bursts.
 
 By default, a worker subscribes to its tubes. `window.py` decides how many jobs to prefetch, and
 `prefetch.py` applies that decision to the subscription. A prefetched job that does not start soon
