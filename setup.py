@@ -44,7 +44,7 @@ setup(
     packages=[*find_packages(include=["raftd", "raftd.*"]), "raftd.docs", "twisted.plugins"],
     package_data={
         "raftd": ["py.typed"],
-        "raftd.bench": ["layers.json"],
+        "raftd.lab.bench": ["layers.json"],
         "raftd.docs": ["*.md", "reference/*.md"],
         "raftd.web": ["page/*"],
     },

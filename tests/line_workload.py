@@ -12,7 +12,7 @@ import time
 import greenstalk
 
 from raftd.client.url import HostPort
-from raftd.testing.workload import Workload
+from raftd.lab.workload import Workload
 
 #: Errors of greenstalk after a lost connection: an incomplete reply fails an assertion.
 _LOST = (OSError, AssertionError)

@@ -33,9 +33,9 @@ from pathlib import Path
 
 from raftd.jobs import queries
 from raftd.jobs.model import Job
+from raftd.lab.sim.cluster import SimCluster
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.sim.cluster import SimCluster
 from raftd.wire.line import encode_reply
 
 

@@ -18,6 +18,7 @@ from tests.paths import ROOT
 COMMON = ("raftd.common", "raftd.errors", "raftd.limits")
 _NODE = "node raft jobs schema storage wire"
 _CLIENT = "wire schema"
+_LOCAL_CLUSTERS = "testing lab.secure_cluster lab.workload"
 #: For each package, and each module with rules of its own: the other parts of raftd that it can
 #: import, and whether it can import Twisted.
 _RULES: dict[str, tuple[str, bool]] = {
@@ -38,12 +39,13 @@ _RULES: dict[str, tuple[str, bool]] = {
     "daemon": (f"web server config {_NODE}", True),
     "daemon.options": ("", False),
     "tap": ("daemon web server config client.url_parameters", True),
-    "sim": (f"client.core client.retry {_NODE}", True),
-    "testing": ("client work pki.authority wire.client schema", False),
-    "chaos": (f"testing sim client {_NODE}", True),
-    "bench": (f"testing chaos client {_NODE}", True),
+    "testing": ("client work wire.client schema", False),
+    "lab": ("testing client pki.authority wire.client schema", False),
+    "lab.sim": (f"client.core client.retry {_NODE}", True),
+    "lab.chaos": (f"{_LOCAL_CLUSTERS} lab.sim client {_NODE}", True),
+    "lab.bench": (f"{_LOCAL_CLUSTERS} lab.chaos client {_NODE}", True),
     "cli": (
-        f"backups bench chaos sim testing work moving client config pki web.auth.csrf {_NODE}",
+        f"backups lab testing work moving client config pki web.auth.csrf {_NODE}",
         True,
     ),
     "cli.cluster.serve": ("daemon.options tap", False),
@@ -141,8 +143,8 @@ def test_modules_import_only_allowed_packages(module):
             "raftd.web",
             "raftd.daemon",
             "raftd.cli",
-            "raftd.bench",
-            "raftd.chaos",
+            "raftd.lab.bench",
+            "raftd.lab.chaos",
             "raftd.pki.certificates",
             "raftd.client.drivers.twisted",
         ), f"{module} imports a reactor"
@@ -179,7 +181,7 @@ def test_imports_have_no_cycles():
     [
         module
         for module in MODULES
-        if is_in(module, "raftd.sim") and not is_in(module, "raftd.sim.mutants")
+        if is_in(module, "raftd.lab.sim") and not is_in(module, "raftd.lab.sim.mutants")
     ],
 )
 def test_simulator_does_not_use_private_attributes_of_other_objects(module):
@@ -205,10 +207,10 @@ MAY_COMPARE_TEXTS = {
     "raftd.config",
     "raftd.web.http.routing",
     "raftd.wire.policy_document",
-    "raftd.sim.clients.line",
-    "raftd.sim.seed",
-    "raftd.sim.plan",
-    "raftd.sim.auto_membership.plan",
+    "raftd.lab.sim.clients.line",
+    "raftd.lab.sim.seed",
+    "raftd.lab.sim.plan",
+    "raftd.lab.sim.auto_membership.plan",
 }
 _WORDS = re.compile(r"[A-Za-z]{2,} [A-Za-z]{2,}")
 
@@ -271,7 +273,9 @@ def test_all_cited_rules_and_invariants_are_documented(letter, numbers):
 
 def test_each_invariant_has_a_checker():
     checked = set()
-    for path, ranges in re.findall(r"^\| `(raftd/sim/\S+)` \| (.*) \|$", RULES_PAGE, re.MULTILINE):
+    for path, ranges in re.findall(
+        r"^\| `(raftd/lab/sim/\S+)` \| (.*) \|$", RULES_PAGE, re.MULTILINE
+    ):
         assert (ROOT / path).exists(), path
         for first, last in re.findall(r"I(\d+)(?:–I(\d+))?", ranges):
             checked.update(range(int(first), int(last or first) + 1))

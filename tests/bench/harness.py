@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.bench.loaders.raftd import RaftdConnection
+from raftd.lab.bench.loaders.raftd import RaftdConnection
 
 
 def receive_until(connection: RaftdConnection, name: str, count: int) -> None:

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from raftd.bench import capacity
-from raftd.bench.capacity.load import Backlog
 from raftd.errors import LoadError, LocalError
+from raftd.lab.bench import capacity
+from raftd.lab.bench.capacity.load import Backlog
 from raftd.testing.local_cluster import LocalCluster
 from tests.cli.harness import run
 

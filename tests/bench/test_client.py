@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from raftd.bench.loaders.raftd import RaftdConnection
 from raftd.client import Client
 from raftd.errors import LoadError
+from raftd.lab.bench.loaders.raftd import RaftdConnection
 from raftd.testing.local_cluster import LocalCluster
 from tests.bench.harness import receive_until
 from tests.cli.harness import run

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.bench.entries import BENCHMARKS, Size, WorstCaseQueue
+from raftd.lab.bench.entries import BENCHMARKS, Size, WorstCaseQueue
 
 
 @pytest.mark.load

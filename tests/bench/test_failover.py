@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from raftd.bench.failover import FAULTS, measure
-from raftd.bench.servers.raftd import RaftdServer
+from raftd.lab.bench.failover import FAULTS, measure
+from raftd.lab.bench.servers.raftd import RaftdServer
 from tests.cli.harness import run
 
 
@@ -30,8 +30,8 @@ _CLOSE_PROXY = """
 import sys
 from pathlib import Path
 from twisted.python.threadable import isInIOThread
-from raftd.bench import failover
-from raftd.chaos import proxy
+from raftd.lab.bench import failover
+from raftd.lab.chaos import proxy
 
 close = proxy.Proxy.close
 proxy.Proxy.close = lambda self: (print("in the reactor's thread:", isInIOThread()), close(self))

@@ -16,14 +16,14 @@ from collections.abc import Callable
 import pytest
 from rich.console import Console
 
-from raftd.bench.loaders.generator import LoadResult, Spec, run
-from raftd.bench.processes import cpu_time_s
-from raftd.bench.rounds import Round, ServerResults
 from raftd.cli.testing.demo_runner import Demo
 from raftd.client.admin_connection import NoReply
 from raftd.errors import LoadError
+from raftd.lab.bench.loaders.generator import LoadResult, Spec, run
+from raftd.lab.bench.processes import cpu_time_s
+from raftd.lab.bench.rounds import Round, ServerResults
+from raftd.lab.workload import Workload
 from raftd.testing.node_stats import fetch_stats
-from raftd.testing.workload import Workload
 
 GREETING_REPLIES = [b"USING t", b"WATCHING 2", b"WATCHING 1"]
 

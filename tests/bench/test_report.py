@@ -8,10 +8,10 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raftd.bench import evaluation, host, report
-from raftd.bench.rounds import ProcessCounts, Round, Row, ServerResults
-from raftd.bench.servers.raftd import RaftdServer
 from raftd.errors import LocalError
+from raftd.lab.bench import evaluation, host, report
+from raftd.lab.bench.rounds import ProcessCounts, Round, Row, ServerResults
+from raftd.lab.bench.servers.raftd import RaftdServer
 
 
 def measured() -> dict[tuple[Row, str], ServerResults]:

@@ -11,18 +11,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftd.bench import measurement
-from raftd.bench.loaders import generator
-from raftd.bench.loaders.amqp import AmqpConnection
-from raftd.bench.rounds import Row
-from raftd.bench.servers import COMPARISON_SERVERS, rabbitmq
-from raftd.bench.servers.base import NotInstalled
-from raftd.bench.servers.nats import NatsServer
-from raftd.bench.servers.raftd import RaftdServer
 from raftd.cli.testing.bench import bench
 from raftd.client import Client, NotAuthorized
 from raftd.client.tls import TlsFiles, open_connection
 from raftd.errors import LoadError, LocalError
+from raftd.lab.bench import measurement
+from raftd.lab.bench.loaders import generator
+from raftd.lab.bench.loaders.amqp import AmqpConnection
+from raftd.lab.bench.rounds import Row
+from raftd.lab.bench.servers import COMPARISON_SERVERS, rabbitmq
+from raftd.lab.bench.servers.base import NotInstalled
+from raftd.lab.bench.servers.nats import NatsServer
+from raftd.lab.bench.servers.raftd import RaftdServer
 from raftd.limits import LIMITS
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.bench.harness import receive_until

@@ -21,6 +21,7 @@ import click
 import msgspec
 
 from raftd.config import Config
+from raftd.lab.sim.cluster import SimCluster
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -31,7 +32,6 @@ from raftd.server.limiter import ConnectionLimiter
 from raftd.server.reporter import EventReporter
 from raftd.server.runtime.periodic import repeat
 from raftd.server.stats import own_status
-from raftd.sim.cluster import SimCluster
 from raftd.web.application import WebApplication
 from tests.paths import ROOT
 

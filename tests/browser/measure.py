@@ -24,8 +24,8 @@ from typing import Any
 import click
 import msgspec
 
-from raftd.bench.loaders.generator import LoadResult, Spec
 from raftd.client import Client
+from raftd.lab.bench.loaders.generator import LoadResult, Spec
 from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import ProcessCluster
 
@@ -166,7 +166,7 @@ def measure_put_rate(cluster: ProcessCluster, node: int) -> float:
     command = [
         sys.executable,
         "-m",
-        "raftd.bench.loaders.generator",
+        "raftd.lab.bench.loaders.generator",
         msgspec.json.encode(spec).decode(),
     ]
     load = subprocess.run(command, input=b"\n", stdout=subprocess.PIPE, check=True)

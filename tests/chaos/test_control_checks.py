@@ -7,11 +7,11 @@ from collections import Counter
 import msgspec
 import pytest
 
-from raftd.chaos.control_checks import MAX_ATTEMPTS, JobRecord, check
 from raftd.client import JobResult
+from raftd.lab.chaos.control_checks import MAX_ATTEMPTS, JobRecord, check
+from raftd.lab.sim.checks.history import RecordedCall
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.sim.checks.history import RecordedCall
 
 
 def ended(outcome, course="succeed", body=b"", attempts=0, **seen):

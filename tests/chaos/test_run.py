@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import TCP4ClientEndpoint, connectProtocol
 from twisted.internet.protocol import Factory, Protocol
 
-from raftd.chaos.proxy import Proxy
+from raftd.lab.chaos.proxy import Proxy
 from raftd.wire.frames import FrameDecoder, frame
 from tests.cli.harness import processes_below, run
 

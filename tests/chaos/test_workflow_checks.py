@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.chaos.workflow_checks import AttemptRecord, ParentRecord, SeriesRecord, check
+from raftd.lab.chaos.workflow_checks import AttemptRecord, ParentRecord, SeriesRecord, check
 
 
 def ran(name, token, started_s=None, id=None, ended="yes", **fields):

@@ -22,9 +22,9 @@ from raftd.client.admin_connection import AdminConnection
 from raftd.client.drivers.twisted import build_tls_wrapper
 from raftd.client.tls import SecureSocket, TlsFiles, parse_tls_files, tunnel
 from raftd.client.url import parse_addresses
+from raftd.lab.secure_cluster import SecureCluster
 from raftd.pki.authority import new_authority, new_client, new_node, save
 from raftd.testing.local_cluster import wait_for
-from raftd.testing.secure_cluster import SecureCluster
 from raftd.wire.client import Members, MembersRequest
 from tests.client.variants import VARIANTS
 

@@ -18,16 +18,16 @@ import msgspec
 from twisted.internet import reactor as _reactor
 from twisted.internet.threads import blockingCallFromThread
 
-from raftd.chaos.proxy import ProxyLink
-from raftd.chaos.python_clients import RecordedCore
-from raftd.chaos.run import ProxiedCluster
 from raftd.client import Successor
 from raftd.client.blocking import Client
 from raftd.client.core.core import Core
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.write import dump
+from raftd.lab.chaos.proxy import ProxyLink
+from raftd.lab.chaos.python_clients import RecordedCore
+from raftd.lab.chaos.run import ProxiedCluster
+from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.raft.messages import Configuration, EntryKind
-from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.log import SegmentedLog
 from raftd.storage.records import ID_BYTES

@@ -7,9 +7,9 @@ from random import Random
 
 from raftd.errors import CorruptionError, FrameError, TooOld
 from raftd.jobs.snapshot.read import Loader
+from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.limits import MAX_FRAME_BYTES, MAX_JOB_BYTES
 from raftd.schema import commands
-from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.log import SegmentedLog
 from raftd.storage.records import ID_BYTES
 from raftd.storage.snapshots import SnapshotReader

@@ -23,9 +23,9 @@ from celery import Celery, chord
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from raftd.bench.processes import ProcessGroup
-from raftd.bench.servers.rabbitmq import RabbitmqServer
-from raftd.bench.servers.raftd import RaftdServer
+from raftd.lab.bench.processes import ProcessGroup
+from raftd.lab.bench.servers.rabbitmq import RabbitmqServer
+from raftd.lab.bench.servers.raftd import RaftdServer
 from raftd.testing.local_cluster import free_ports, wait_for
 
 TASKS, ROUNDS, DELAYED, DELAY_S, WAIT_S = 1_000, 3, 100, 2, 240

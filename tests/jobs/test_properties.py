@@ -21,14 +21,14 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobState
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
+from raftd.lab.sim.checks.compare import describe_machine, describe_model
+from raftd.lab.sim.clients.workflows import choose_operation
+from raftd.lab.sim.model import groups
+from raftd.lab.sim.model.queue import Model
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema.levels import ACCESS_LEVEL, FEATURE_LEVEL, POLICIES_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
-from raftd.sim.checks.compare import describe_machine, describe_model
-from raftd.sim.clients.workflows import choose_operation
-from raftd.sim.model import groups
-from raftd.sim.model.queue import Model
 
 NODES = (1, 2)
 sessions = st.integers(1, 3)

@@ -16,11 +16,11 @@ from random import Random
 import pytest
 
 from raftd.client import Client
+from raftd.lab.secure_cluster import CLIENT_USER, SecureCluster
 from raftd.limits import DEFAULT_JOB_BYTES
 from raftd.moving.beanstalkd import Beanstalkd
 from raftd.moving.checkpoint import Checkpoint
 from raftd.testing.local_cluster import free_ports, wait_for
-from raftd.testing.secure_cluster import CLIENT_USER, SecureCluster
 from tests.cli.harness import RAFTD, run
 from tests.moving.harness import bodies, failing
 

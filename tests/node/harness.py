@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 
 from raftd.jobs import queries
+from raftd.lab.sim.cluster import SimCluster
 from raftd.schema import commands as c
-from raftd.sim.cluster import SimCluster
 
 
 def started(count: int = 3, **more) -> SimCluster:

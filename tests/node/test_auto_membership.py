@@ -9,6 +9,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from raftd.lab.sim.cluster import SimCluster
+from raftd.lab.sim.environment.disk import Disk
 from raftd.node.auto_membership.manager import SlotManager, supersedes_predecessors
 from raftd.node.auto_membership.newcomer import Newcomer
 from raftd.node.auto_membership.requests import Lookup, SlotConfig
@@ -16,8 +18,6 @@ from raftd.node.auto_membership.scale_down import ScaleDown
 from raftd.node.peers.dialling import find_peers_to_dial
 from raftd.raft.membership import Membership
 from raftd.raft.messages import Configuration, MemberAddress
-from raftd.sim.cluster import SimCluster
-from raftd.sim.environment.disk import Disk
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity, VoteFile
 from raftd.wire.join import Declined, Empty, JoinRequest, Removed

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raftd.sim.cluster import SimCluster
+from raftd.lab.sim.cluster import SimCluster
 from raftd.wire.client import Waited
 from tests.node.bodies.harness import SMALL, delete, put
 

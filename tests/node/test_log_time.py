@@ -6,10 +6,10 @@ import re
 
 import pytest
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.node.wall_clock import READINGS_INTERVAL_MS, BootClock, SystemClocks
 from raftd.schema import commands as c
-from raftd.sim.cluster import SimCluster
 from raftd.storage.vote import ClockReadings
 from tests.node.harness import Client
 

@@ -15,6 +15,8 @@ from raftd.jobs.budget import ABANDON_SESSION_STEPS, COSTS, LONG_REPLY_STEPS, St
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
+from raftd.lab.sim.cluster import SimCluster
+from raftd.lab.sim.environment.disk import Disk
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits
 from raftd.node.gateway.batches import Gateway
 from raftd.node.node import POLL_TICKS
@@ -32,8 +34,6 @@ from raftd.raft.messages import (
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.sim.cluster import SimCluster
-from raftd.sim.environment.disk import Disk
 from raftd.wire.peer import Forward, ForwardRefused
 from tests.node.harness import Client, bodies, follower, started
 

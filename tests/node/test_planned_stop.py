@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftd.jobs.model import JobState
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import SESSION_TIMEOUT_MS
 from raftd.schema.levels import ATTEMPTS_LEVEL
-from raftd.sim.cluster import SimCluster
 from tests.node.harness import Client, follower, restart, started
 
 

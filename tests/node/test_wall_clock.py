@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.node.wall_clock import CLOCK_REPLY_TIMEOUT_MS
 from raftd.schema.levels import CLIENTS_LEVEL, POLICIES_LEVEL
-from raftd.sim.cluster import SimCluster
 from raftd.wire.peer import ClockReply, ClockRequest
 
 

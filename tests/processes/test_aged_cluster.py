@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.client import Client
-from raftd.sim.aging import AgedHistory
-from raftd.sim.plan import draw
+from raftd.lab.sim.aging import AgedHistory
+from raftd.lab.sim.plan import draw
 from raftd.storage.filesystem import RealFileSystem
 from tests.processes.harness import ProcessCluster
 from tests.processes.web.harness import get_metrics

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from raftd.chaos.python_clients import ClientWorkload
 from raftd.client import Client, Refused
 from raftd.client.admin_connection import AdminConnection, NoReply
+from raftd.lab.chaos.python_clients import ClientWorkload
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalNode, wait_for
 from raftd.wire.client import Status, StatusRequest

@@ -374,9 +374,7 @@ def _structs(kind: Any) -> list[msgspec.inspect.StructType]:
 
 def _node() -> Any:
     """Return the leader of a simulated cluster of three nodes."""
-    from raftd.sim.cluster import SimCluster
-
-    cluster = SimCluster(3)
+    cluster = _module("raftd.lab.sim.cluster", "raftd.sim.cluster").SimCluster(3)
     cluster.start()
     assert cluster.run(5_000, lambda: cluster.leader != 0)
     cluster.run(100)

@@ -10,6 +10,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from raftd.common.passwords import hash_token
+from raftd.lab.sim.cluster import SimCluster
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -21,7 +22,6 @@ from raftd.server.limiter import ConnectionLimiter
 from raftd.server.line import LineServerFactory
 from raftd.server.native.protocol import ClientServerFactory
 from raftd.server.reporter import EventReporter
-from raftd.sim.cluster import SimCluster
 from raftd.web.auth.authenticate import RequestAuthenticator
 from raftd.web.auth.cookies import BrowserSessions
 from raftd.web.events import Events

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from raftd.cli.cluster import status
 from raftd.jobs.policies.memory import estimate_bytes
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import LIMITS
 from raftd.node.bodies.writer import BodyWriter
 from raftd.schema import users as g
 from raftd.schema.levels import FEATURE_LEVEL
-from raftd.sim.cluster import SimCluster
 from raftd.wire import client as w
 from tests.cli.cluster.harness import render_table
 from tests.server.harness import Client, Listeners, change_access, make_users

@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.raft.messages import TransferLeadership
 from raftd.schema.commands import Settings
 from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.server import reply_budget
-from raftd.sim.cluster import SimCluster
 from tests.server.harness import Client, Listeners, put
 
 DEFAULTS = {

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import msgspec
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.schema.levels import POLICIES_LEVEL
 from raftd.schema.replies import AccessChanged
 from raftd.schema.users import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
-from raftd.sim.cluster import SimCluster
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 from tests.server.harness import TOKEN, Listeners, decode_responses

@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random, randrange
 from tempfile import mkdtemp
 
-from raftd.bench.report import pyplot
+from raftd.lab.bench.report import pyplot
 from tests.paths import ROOT
 from tests.released.versions import RELEASED, extract_source
 from tests.shop.conditions import CONDITIONS, LOW_MEMORY_BYTES

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from statistics import median
 from typing import NamedTuple
 
-from raftd.bench.report import pyplot
+from raftd.lab.bench.report import pyplot
 
 #: The share of the test that is its warm-up.
 WARM_UP = 0.25

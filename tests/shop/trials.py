@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from raftd.chaos.run import stop_nodes
 from raftd.errors import RaftdError
+from raftd.lab.chaos.run import stop_nodes
 from tests.shop.conditions import CONDITIONS
 
 

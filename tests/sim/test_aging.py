@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raftd.sim.plan import Event, draw, plan
-from raftd.sim.seed import SeedRun
+from raftd.lab.sim.plan import Event, draw, plan
+from raftd.lab.sim.seed import SeedRun
 
 YEAR_MS = 365 * 86_400_000
 

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftd.lab.sim.environment.disk import Disk
+from raftd.lab.sim.environment.network import NetworkConditions, SimNetwork
+from raftd.lab.sim.environment.scheduler import NodeClock, Scheduler
 from raftd.raft.messages import ReadIndex
-from raftd.sim.environment.disk import Disk
-from raftd.sim.environment.network import NetworkConditions, SimNetwork
-from raftd.sim.environment.scheduler import NodeClock, Scheduler
 
 
 def test_scheduler_runs_calls_in_order_except_cancelled_ones():

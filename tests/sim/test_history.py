@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.lab.sim.checks.history import LogEntry, RecordedCall, check
 from raftd.schema import commands as c
 from raftd.schema.levels import downgrade
-from raftd.sim.checks.history import LogEntry, RecordedCall, check
 
 PUT = [1, 0, 0, 60_000, b"a", ""]
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftd.sim import mutants
-from raftd.sim.checks.limits import check_drains
-from raftd.sim.checks.records import Violation
+from raftd.lab.sim import mutants
+from raftd.lab.sim.checks.limits import check_drains
+from raftd.lab.sim.checks.records import Violation
 from tests.jobs.harness import Queue
 
 

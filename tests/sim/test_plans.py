@@ -13,8 +13,8 @@ import pytest
 
 from raftd.cli.testing.sim_runner import load_plan
 from raftd.errors import CommandRefused
-from raftd.sim import mutants
-from raftd.sim.seed import SeedRun
+from raftd.lab.sim import mutants
+from raftd.lab.sim.seed import SeedRun
 
 PLANS = sorted((Path(__file__).parent / "plans").glob("*.json"))
 

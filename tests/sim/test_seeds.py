@@ -24,13 +24,13 @@ from raftd.cli.main import main
 from raftd.cli.testing import sim_runner
 from raftd.cli.testing.sim_runner import find_detecting_seed, run_seed
 from raftd.errors import CorruptionError
+from raftd.lab.sim import mutants
+from raftd.lab.sim.minimise import minimise
+from raftd.lab.sim.mutants.focus import GENERAL
+from raftd.lab.sim.plan import draw, plan
+from raftd.lab.sim.seed import SeedRun
 from raftd.schema import operations
 from raftd.schema.levels import FEATURE_LEVEL
-from raftd.sim import mutants
-from raftd.sim.minimise import minimise
-from raftd.sim.mutants.focus import GENERAL
-from raftd.sim.plan import draw, plan
-from raftd.sim.seed import SeedRun
 from tests.storage.crashes import check_all, crash_points, snapshot_received
 
 START = int(os.environ.get("SIM_START", "1"))

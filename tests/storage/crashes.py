@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, combinations
 from random import Random
 
+from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Configuration, Entry, Snapshot
 from raftd.raft.ready import Base, HardState, Persist
-from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.snapshots import Meta, encode
 from tests.storage.harness import Machine, ManualWorker, entry
 

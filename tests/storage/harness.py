@@ -11,10 +11,10 @@ from types import SimpleNamespace
 from twisted.internet.task import Clock
 
 from raftd.errors import CorruptionError
+from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Entry, EntryKind
 from raftd.raft.ready import HardState, Persist
-from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.records import encode_batch, scan_segment, segment_header
 from raftd.storage.store import Opened, Store

@@ -13,9 +13,9 @@ from random import Random
 import pytest
 
 from raftd.errors import CorruptionError
+from raftd.lab.sim import mutants
+from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.limits import Limits
-from raftd.sim import mutants
-from raftd.sim.environment.disk import MemoryFileSystem
 from tests.storage.crashes import (
     SCENARIOS,
     CrashPoint,

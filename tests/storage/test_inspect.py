@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from raftd.errors import CorruptionError
+from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.limits import SECTOR_BYTES
-from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.inspect import find_segments, read_consistently, read_log
 from tests.storage.harness import DATA, Machine, entry
 

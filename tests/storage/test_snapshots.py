@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from raftd.errors import CorruptionError, StorageError
+from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Configuration, Entry, Snapshot
-from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.log import parse_name
 from raftd.storage.records import Damage, encode_batch, scan_segment, segment_header
 from raftd.storage.snapshots import Meta, SnapshotReader, encode

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.server.context import ServerContext
-from raftd.sim.cluster import SimCluster
 from raftd.web.metrics import NodeCollector
 from tests.node.harness import follower, started
 from tests.web.calls import FakeCall, begin, router_of

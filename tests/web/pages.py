@@ -6,13 +6,13 @@ from typing import Any
 
 import msgspec
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema.users import Login
 from raftd.server.context import ServerContext
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import own_status
-from raftd.sim.cluster import SimCluster
 from raftd.web.dashboard.attention import Attention
 from raftd.web.dashboard.summary import (
     Summary,

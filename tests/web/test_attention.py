@@ -8,12 +8,12 @@ import time
 import pytest
 
 from raftd.common.passwords import hash_token
+from raftd.lab.sim.cluster import SimCluster
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import users as g
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Login, Right
-from raftd.sim.cluster import SimCluster
 from raftd.web.dashboard.attention import MAX_CONCERNS
 from tests.web.pages import Page, newest, open_page, put, run
 

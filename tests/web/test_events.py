@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from raftd.common.note import Note
+from raftd.lab.sim.cluster import SimCluster
 from raftd.raft.messages import AppendEntries
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.server.context import ServerContext
 from raftd.server.reporter import EventReporter
-from raftd.sim.cluster import SimCluster
 from raftd.web.events import (
     EVENT_HEARTBEAT_S,
     EVENTS_PER_ITERATION,

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from raftd.common.passwords import hash_token
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import MAX_DELIVERED_BYTES
 from raftd.schema import commands as c
 from raftd.schema import users as g
 from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL
-from raftd.sim.cluster import SimCluster
 from tests.server.harness import Listeners, change_access, make_users
 from tests.web.calls import JSON
 from tests.web.harness import PUT, Listener

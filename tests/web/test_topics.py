@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.raft.messages import AppendEntries
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.server.context import ServerContext
-from raftd.sim.cluster import SimCluster
 from raftd.web.topics import Topics
 from raftd.wire.peer import Forward
 from tests.node.harness import Client, follower, started

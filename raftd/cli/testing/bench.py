@@ -137,7 +137,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
 
     This takes about a minute.
     """
-    from raftd.bench import throughput
+    from raftd.lab.bench import throughput
 
     if context.invoked_subcommand is not None:
         if any(is_specified(name) for name in arguments):
@@ -184,7 +184,7 @@ def bench_entries() -> None:
     Exit with status 1 if an entry or a step of a search takes more than 50 ms, the default
     heartbeat interval.
     """
-    from raftd.bench.entries import Size, measure, show
+    from raftd.lab.bench.entries import Size, measure, show
 
     is_ok = show(measure(Size(), create_console()), create_console())
     raise SystemExit(0 if is_ok else 1)
@@ -217,7 +217,7 @@ def bench_capacity(
     delivered body differs from the body that was put. With a million small jobs, the benchmark runs
     for a few minutes and requires 3 GB of memory and 4 GB of disk space.
     """
-    from raftd.bench import capacity
+    from raftd.lab.bench import capacity
 
     if churn and against:
         raise click.UsageError("--churn cannot be combined with --against")
@@ -250,7 +250,7 @@ def bench_evaluation(
 
     This takes a few minutes.
     """
-    from raftd.bench import evaluation
+    from raftd.lab.bench import evaluation
 
     evaluation.run(
         evaluation.EvaluationOptions(
@@ -269,7 +269,7 @@ def bench_layers(save: bool) -> None:
 
     This takes a few seconds.
     """
-    from raftd.bench.layers import run
+    from raftd.lab.bench.layers import run
 
     run(save, create_console())
 
@@ -287,7 +287,7 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 
     Exit with status 1 if puts do not resume within a minute.
     """
-    from raftd.bench.failover import FailoverOptions, run
+    from raftd.lab.bench.failover import FailoverOptions, run
 
     run(FailoverOptions(times, against, data), create_console())
 
@@ -308,7 +308,7 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 @_DATA
 def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
     """Compare batched puts and pushed jobs with individual line protocol commands."""
-    from raftd.bench.client import ClientBenchOptions, run
+    from raftd.lab.bench.client import ClientBenchOptions, run
 
     run(ClientBenchOptions(seconds, rounds, data), create_console())
 
@@ -330,7 +330,7 @@ def bench_worker(jobs: int, prefetch: int, rounds: int, data: Path | None) -> No
 
     A round lasts at most three seconds.
     """
-    from raftd.bench.worker import run
+    from raftd.lab.bench.worker import run
 
     run(jobs, prefetch, rounds, data, create_console())
 
@@ -367,6 +367,6 @@ def bench_workflows(**arguments: Any) -> None:
 
     With the default sizes, the benchmark runs for a few minutes and requires 4 GB of memory.
     """
-    from raftd.bench.workflows import WorkflowOptions, run
+    from raftd.lab.bench.workflows import WorkflowOptions, run
 
     run(WorkflowOptions(**arguments), create_console())

@@ -18,7 +18,7 @@ def chaos(minutes: float) -> None:
     Exit with status 1 if a job was lost, duplicated or out of order, or if there were too few
     replies to be conclusive.
     """
-    from raftd.chaos.run import run
+    from raftd.lab.chaos.run import run
 
     is_ok = run(minutes, create_console())
     raise SystemExit(0 if is_ok else 1)

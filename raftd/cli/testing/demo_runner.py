@@ -19,8 +19,8 @@ from raftd.client.blocking import Client
 from raftd.common.addresses import format_address
 from raftd.common.console_width import ensure_width
 from raftd.errors import LocalError
+from raftd.lab.workload import Workload
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.testing.workload import Workload
 
 NODES = 3
 KILLS = 2

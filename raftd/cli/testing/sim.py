@@ -74,7 +74,7 @@ def sim(
     Exit with status 1 if an invariant was violated or a mutant (an injected bug) was not detected.
     """
     from raftd.cli.testing import sim_runner as simulations
-    from raftd.sim.mutants import MUTANTS, WITH_SLOTS
+    from raftd.lab.sim.mutants import MUTANTS, WITH_SLOTS
 
     if seed is None and plan is None and (trace or minimise):
         raise click.UsageError(
@@ -97,7 +97,7 @@ def sim(
         raise click.UsageError("--auto-membership cannot be combined with --plan")
     if mutant is not None and mutant not in MUTANTS:
         raise click.UsageError(
-            f"mutant {mutant!r} does not exist; see raftd/sim/mutants/ for the names"
+            f"mutant {mutant!r} does not exist; see raftd/lab/sim/mutants/ for the names"
         )
     console = create_console()
     if seed is not None:

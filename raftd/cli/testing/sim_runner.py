@@ -21,13 +21,13 @@ from rich.table import Table
 
 from raftd.common.textfile import read_bytes
 from raftd.errors import UNDECODABLE, CommandRefused
-from raftd.sim import mutants
-from raftd.sim import plan as swarm
-from raftd.sim.auto_membership import plan as slots
-from raftd.sim.minimise import minimise
-from raftd.sim.mutants.focus import GENERAL
-from raftd.sim.plan import Event, SimOptions, SimPlan, describe
-from raftd.sim.seed import SeedOutcome, SeedRun
+from raftd.lab.sim import mutants
+from raftd.lab.sim import plan as swarm
+from raftd.lab.sim.auto_membership import plan as slots
+from raftd.lab.sim.minimise import minimise
+from raftd.lab.sim.mutants.focus import GENERAL
+from raftd.lab.sim.plan import Event, SimOptions, SimPlan, describe
+from raftd.lab.sim.seed import SeedOutcome, SeedRun
 
 #: Maximum number of nodes in runs with a mutant. Larger clusters are slower, but do not detect more
 #: mutants.

@@ -16,14 +16,14 @@ from raftd.jobs.budget import COSTS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
+from raftd.lab.sim.checks.compare import describe_machine, describe_model
+from raftd.lab.sim.model.queue import Model
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import users as g
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Grant, Login, Right
-from raftd.sim.checks.compare import describe_machine, describe_model
-from raftd.sim.model.queue import Model
 from tests.jobs.auth.harness import OPERATOR, ROOT, by_token, token_of
 from tests.jobs.harness import NOW
 

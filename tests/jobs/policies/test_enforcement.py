@@ -16,13 +16,13 @@ from raftd.jobs.policies import enforcement as policies
 from raftd.jobs.policies.results import MAX_EVICTIONS, FinishedJob, FinishedJobs
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
+from raftd.lab.sim.model.queue import Model
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_POLICIES, MAX_REPLAY_JOBS
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.levels import POLICIES_LEVEL
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
-from raftd.sim.model.queue import Model
 from tests.jobs.harness import Measured, Policies, put
 
 # -- attempts, backoff, dead letters ------------------------------------------------------------

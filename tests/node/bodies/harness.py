@@ -6,11 +6,11 @@ from random import Random
 
 import msgspec
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import Limits
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.levels import FEATURE_LEVEL
-from raftd.sim.cluster import SimCluster
 from raftd.storage.bodies import body_path
 from tests.node.harness import Client
 

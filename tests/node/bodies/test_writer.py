@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from raftd.jobs.model import StoredBody
+from raftd.lab.sim.cluster import SimCluster
 from raftd.node.snapshots import compaction
 from raftd.schema import commands as c
 from raftd.schema import operations as o
-from raftd.sim.cluster import SimCluster
 from tests.node.bodies.harness import (
     BODY_BYTES,
     SMALL,

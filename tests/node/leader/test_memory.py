@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.sim.cluster import SimCluster
 from tests.node.harness import Client, follower
 
 LIMIT = 100_000

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from raftd.jobs.containers.schedule_table import Schedule
+from raftd.lab.sim.cluster import SimCluster
 from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema.levels import FEATURE_LEVEL, SCHEDULES_LEVEL
-from raftd.sim.cluster import SimCluster
 from tests.node.harness import Client, follower, started
 
 JOB = operations.NewJob(1, 0, 60_000, b"tick")

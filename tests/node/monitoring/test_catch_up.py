@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import LIMITS
 from raftd.raft.messages import InstallSnapshot
 from raftd.schema.commands import Put
 from raftd.server.health import find_unready_reason
-from raftd.sim.cluster import SimCluster
 
 BEHIND = "the node is catching up"
 

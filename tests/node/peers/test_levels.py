@@ -9,12 +9,12 @@ from raftd.errors import TooOld
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import LIMITS, Limits
 from raftd.raft.admin_results import DONE, AdminResult
 from raftd.raft.messages import AddMember, EntryKind, MemberAddress
 from raftd.schema.commands import Features, encode_payload
 from raftd.schema.levels import FEATURE_LEVEL
-from raftd.sim.cluster import SimCluster
 from raftd.wire.peer import RefusalCode
 from tests.node.harness import follower, restart, started
 

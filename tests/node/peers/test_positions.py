@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import Retired
+from raftd.lab.sim.cluster import SimCluster
 from raftd.schema.commands import Put
-from raftd.sim.cluster import SimCluster
 from raftd.wire.peer import RefusalCode, encode_hello
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Snapshot
-from raftd.sim.cluster import SimCluster
 from tests.node.harness import Client, started
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftd.jobs.snapshot.read import load
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import Limits
-from raftd.sim.cluster import SimCluster
 from raftd.storage.snapshots import SnapshotReader
 from tests.node.harness import Client
 from tests.node.snapshots.harness import Asked, filled, read

@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import Limits
 from raftd.node.snapshots import idle
 from raftd.raft.admin_results import DONE, AdminResult
 from raftd.raft.messages import EntryKind, Snapshot, TransferLeadership
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.sim.cluster import SimCluster
 from tests.node.harness import Client, follower, started
 
 

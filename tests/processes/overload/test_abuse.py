@@ -17,8 +17,8 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from raftd.bench.loaders.generator import LoadResult, Spec
 from raftd.cli.main import main
+from raftd.lab.bench.loaders.generator import LoadResult, Spec
 from raftd.server.limiter import RESERVED_DESCRIPTORS
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests.paths import ROOT
@@ -124,7 +124,7 @@ def test_leader_serves_64_busy_and_2000_idle_connections(tmp_path, capsys):
                 [
                     sys.executable,
                     "-m",
-                    "raftd.bench.loaders.generator",
+                    "raftd.lab.bench.loaders.generator",
                     msgspec.json.encode(spec).decode(),
                 ],
                 stdout=subprocess.PIPE,

@@ -8,8 +8,8 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from raftd.bench.capacity import measure_disk
 from raftd.errors import LocalError
+from raftd.lab.bench.capacity import measure_disk
 from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import LineClient, ProcessCluster
 

@@ -1,0 +1,67 @@
+"""Check the invariants in `docs/reference/rules.md` during a simulation.
+
+The checker independently tracks each node's durable data, the committed entries, and their effects
+according to the model. Most checks run after every process step. Full state comparisons are
+expensive, so they run less often.
+
+Read `records.py`, `by_index.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and
+`log_time.py` check consensus, and `states.py`, `compare.py`, `bodies.py`, `waits.py` and
+`access.py` check the queue. `convergence.py`, `history.py`, `full_disks.py` and `damaged_jobs.py`
+run at the end.
+"""
+
+from __future__ import annotations
+
+from raftd.lab.sim.checks.bodies import watch_bodies
+from raftd.lab.sim.checks.durability import check_recovery
+from raftd.lab.sim.checks.leaders import watch_messages
+from raftd.lab.sim.checks.logs import init_from_snapshot
+from raftd.lab.sim.checks.records import ProcessRecord, RunRecord, Violation, require
+from raftd.lab.sim.checks.states import check_restored_state, watch_apply, watch_snapshots
+from raftd.lab.sim.checks.waits import watch_waits
+from raftd.lab.sim.environment.process import Process
+
+__all__ = ["Checks", "Violation"]
+
+
+class Checks(RunRecord):
+    """The invariant checker for one run."""
+
+    def started(self, process: Process) -> None:
+        """Check the state that a process loaded at startup, and start monitoring the process."""
+        self.nodes[process.node_id].configuration_index = 0
+        record = self.processes[process] = ProcessRecord()
+        init_from_snapshot(self, record, process.node_id, process.opened.base)
+        if process.opened.base.index:
+            check_restored_state(self, process)
+        check_recovery(self, process, record)
+        watch_apply(self, process)
+        watch_messages(self, process)
+        watch_snapshots(self, process)
+        watch_bodies(self, process)
+        watch_waits(process)
+
+    def ended(self, process: Process) -> None:
+        record = self.processes.pop(process, None)
+        if record is not None:
+            self.nodes[process.node_id].configuration_index = record.configurations[-1].entry_index
+
+    def check_reply(self, index: int, is_read: bool, acknowledged_index: int) -> None:
+        """Check the log index in a reply: a read must not be stale, and a write must be committed.
+
+        `acknowledged_index` is the highest acknowledged index at the time of the request.
+        """
+        if is_read:
+            self.new_reads += 1
+            require(
+                index >= acknowledged_index,
+                "I13",
+                f"stale read at index {index}: entry {acknowledged_index} was already acknowledged",
+            )
+        else:
+            require(
+                index <= self.committed.last_index,
+                "I14",
+                f"entry {index} is acknowledged but not committed",
+            )
+            self.acknowledged = max(self.acknowledged, index)

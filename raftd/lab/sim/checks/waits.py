@@ -1,0 +1,24 @@
+"""Check that a node answers a wait as soon as its job has ended (I46)."""
+
+from __future__ import annotations
+
+from raftd.lab.sim.checks.records import require
+from raftd.lab.sim.environment.process import Process
+from raftd.node.gateway.job_waits import find_outcome
+from raftd.schema.users import ALL_TUBES, Grant, Right, Tubes
+
+EVERY_TUBE = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
+
+
+def watch_waits(process: Process) -> None:
+    node, poll = process.node, process.node.job_waits.poll
+
+    def checked() -> None:
+        poll()
+        for id in node.job_waits.by_job:
+            outcome = find_outcome(node.machine, id, node.machine.now_ms, EVERY_TUBE).outcome
+            text = f"node {process.node_id} still waits for job {id}, which is {outcome}"
+            require(outcome == "pending", "I46", text)
+
+    # Patch the instance, so that production code needs no hooks for the simulator.
+    node.job_waits.poll = checked  # type: ignore[method-assign]

@@ -1,0 +1,89 @@
+"""Waits and searches on the connection of a simulated session client.
+
+They can read all tubes. Each answer is recorded as a read, which `sim/checks/history.py` compares
+with the model (I46, I47).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.tracking import search as searches
+from raftd.lab.sim.checks import Checks
+from raftd.lab.sim.checks.history import RecordedCall
+from raftd.lab.sim.checks.waits import EVERY_TUBE
+from raftd.lab.sim.environment.process import Process
+from raftd.limits import MAX_FOUND_JOBS
+from raftd.raft.admin_results import AdminOutcome
+from raftd.wire import client as w
+
+
+class JobReads:
+    """The channel for the reads of one connection. Answered reads are appended to `calls`."""
+
+    def __init__(
+        self,
+        process: Process,
+        checks: Checks,
+        calls: list[RecordedCall],
+        on_lost: Callable[[], None],
+    ) -> None:
+        self._process = process
+        self._checks = checks
+        self._calls = calls
+        self._channel = process.node.open_session(on_lost)
+
+    def wait(self, request: w.WaitRequest, send: Callable[[w.Answer], None]) -> None:
+        node, sent_at = self._process.node, self._now_us()
+        if node.machine.level < request.since:
+            send(w.Answer(request.id, 0, w.Failed(AdminOutcome.INVALID, "not supported")))
+            return
+
+        def done(found: Any, index: int) -> None:
+            self._record(
+                ["wait", request.job, found.result], sent_at, index, [found.outcome, found.tube]
+            )
+            send(w.Answer(request.id, index, found))
+
+        node.job_waits.wait(
+            self._channel, request.job, request.timeout_ms, lambda: EVERY_TUBE, done
+        )
+
+    def find(self, request: w.FindRequest, send: Callable[[w.Answer], None]) -> None:
+        search, sent_at = request.search, self._now_us()
+
+        def query(machine: StateMachine, *_: int) -> tuple[list[int], int]:
+            max_jobs = min(request.limit, MAX_FOUND_JOBS)
+            step = searches.select_jobs(machine, search, EVERY_TUBE, request.after, max_jobs)
+            ids = [
+                job.id
+                for job in step.jobs
+                if isinstance(job.body, bytes)
+                or searches.body_contains(self._checks.find_body(job.body), search.body)
+            ]
+            return ids, machine.last_id if step.is_done else step.after
+
+        def done(found: Any, index: int) -> None:
+            ids, up_to = found
+            self._record(
+                ["find", msgspec.to_builtins(search), request.after, up_to], sent_at, index, ids
+            )
+            send(w.Answer(request.id, index, w.JobsFound([], up_to, is_done=True)))
+
+        self._channel.read(query, done)
+
+    def close(self) -> None:
+        self._process.node.job_waits.cancel(self._channel)
+        self._channel.close()
+
+    def _now_us(self) -> int:
+        return self._process.world.scheduler.now_us
+
+    def _record(self, command: list[Any], sent_at: int, index: int, reply: object) -> None:
+        self._calls.append(
+            RecordedCall(command, sent_at, replied_at=self._now_us(), index=index, reply=reply)
+        )

@@ -1,0 +1,638 @@
+"""Simulated session clients, built on the Python client core.
+
+`sim/checks/history.py` checks the requests and replies on the wire. A client that loses its
+connection, or whose node stops, connects to another node and resumes its session.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Annotated, Any, Literal, Protocol, get_args, get_origin
+from zlib import crc32
+
+import msgspec
+
+from raftd.client.core.core import Core, Reservation, Subscription
+from raftd.client.retry import Retry
+from raftd.lab.sim.checks import Checks
+from raftd.lab.sim.checks.history import RecordedCall
+from raftd.lab.sim.clients import workflows
+from raftd.lab.sim.clients.job_reads import JobReads
+from raftd.lab.sim.clients.users import NODE_LOGIN, Users
+from raftd.lab.sim.environment.process import Process
+from raftd.lab.sim.environment.scheduler import Scheduler
+from raftd.lab.sim.model.policies import EXAMPLES
+from raftd.lab.sim.model.sessions import REQUEST_REPLY, SESSION_REQUEST
+from raftd.lab.sim.plan import SimOptions
+from raftd.limits import MIN_STORED_BODY_BYTES
+from raftd.node.gateway.session_channel import SessionChannel
+from raftd.raft.admin_results import AdminOutcome
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.levels import VERSION_0_3_LEVEL, downgrade, required_level
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.search import Search
+from raftd.schema.users import Login
+from raftd.wire import client as w
+from raftd.wire.frames import FrameDecoder
+
+_TICK_US = 50_000
+_TIMEOUT_S = 30.0
+_TTRS_MS = (1, 1_500, 4_000, 60_000)
+_DELAYS_MS = (0, 0, 0, 1_000)
+_WAITS_MS = (0, 0, 500, 2_000, None)
+
+#: Job operations with dedicated code in `SimSession`, the client core or the line clients.
+_DEDICATED_OPERATIONS = (
+    operations.Delete,
+    operations.Release,
+    operations.Fail,
+    operations.Touch,
+    operations.KickJobs,
+)
+#: All other job operations. Their arguments are generated from the types of their fields.
+GENERATED_OPERATIONS: list[Any] = [
+    kind for kind in get_args(operations.JobsOperation) if kind not in _DEDICATED_OPERATIONS
+]
+_SAMPLE_VALUES = {int: 1_000, int | None: 1_000, float: 0.5, bool: True, str: "bad", bytes: b"done"}
+_HEADERS: tuple[operations.Headers, ...] = ((), (), (("Tenant", "One"),), (("a", "é"), ("b", "")))
+_TIME_LIMITS_MS = (0, 0, 0, 300, 2_500)
+_SEARCHES = (
+    Search(""),
+    Search("", "dead"),
+    Search("", "ready", body="SESSION 1"),
+    Search("", error="Failed"),
+    Search("", headers=(("Tenant", "oNE"),)),
+    Search("", "reserved", body="Job 1"),
+    Search("dead", origin="tube0"),
+    Search("", group="a"),
+)
+
+#: Tube policies that the clients set. None removes a policy.
+POLICIES = (None, *(Policy(**fields) for fields in EXAMPLES))
+#: A tube that clients rarely watch, so that it can expire.
+_REPLIES = "replies"
+_SCHEDULES = ("one", "two")
+_DEAD_LETTER_POLICIES = [policy for policy in POLICIES if policy is None or not policy.dead_letter]
+
+
+class SessionWorld(Protocol):
+    """The part of a simulation that session clients use."""
+
+    options: SimOptions
+    checks: Checks
+    scheduler: Scheduler
+    users: Users | None
+    healed: bool
+
+    def choose_process(self, number: int) -> Process | None: ...
+
+    def record_event(self, event: str, *numbers: int, detail: str = "") -> None: ...
+
+    def now_us(self) -> int: ...
+
+
+class SimSession:
+    """A simulated session client. All its choices are derived from `Event.numbers`."""
+
+    def __init__(self, world: SessionWorld, number: int, tubes: int, jobs: list[int]) -> None:
+        self.calls: list[RecordedCall] = []
+        self.is_ended = False
+        self.checks = world.checks
+        #: Whether subscriptions report the start of a job. Those of released clients do not.
+        self.reports_start = number % 3 != 1
+        self._world = world
+        self._number = number
+        self._tubes = tubes
+        self._jobs = jobs
+        #: Schedules that are being removed.
+        self._removing: set[str] = set()
+        self._random = Random(f"session {number}")
+        self.core = Core([("node", 1)], f"session {number}", self._random, Retry())
+        self._connection: _Connection | None = None
+        self._calls_by_id: dict[tuple[bytes, int], RecordedCall] = {}
+        self._subscription: Subscription | None = None
+        self._puts = 0
+        self._parents: list[int] = []
+        world.scheduler.after(_TICK_US, self._tick)
+
+    @property
+    def process(self) -> Process | None:
+        return self._connection.process if self._connection is not None else None
+
+    @property
+    def _level(self) -> int:
+        return self.process.node.machine.level if self.process is not None else 0
+
+    def _is_supported(self, operation: operations.Operation) -> bool:
+        """Return whether a listener would accept the operation at the current feature level."""
+        return required_level(operation) <= self._level
+
+    @property
+    def pending(self) -> list[RecordedCall]:
+        return [call for call in self.calls if call.replied_at is None]
+
+    @property
+    def _now_s(self) -> float:
+        return self._world.now_us() / 1e6
+
+    # -- requests -----------------------------------------------------------------------------
+
+    def do(self, verb: str, numbers: tuple[int, ...]) -> None:
+        """Send a request. The random numbers `x`, `y` and `z` select its arguments."""
+        _, x, y, z = numbers
+        tube = f"tube{x % self._tubes}"
+        reserved = list(self.core.reservations.values())
+        if self.is_ended:
+            return
+        match verb:
+            case "put":
+                body = self._make_body(x)
+                new = [
+                    operations.NewJob(y % 3 * 1_000, _DELAYS_MS[z % 4], _TTRS_MS[y % 4], body)
+                ] * (1 + z % 3)
+                unique = (
+                    operations.Unique(f"kind {y % 3}", z % 2 == 0, _DELAYS_MS[y % 4])
+                    if x % 5 == 0
+                    else None
+                )
+                self._request(
+                    operations.Put(
+                        tube,
+                        new[:1] if unique else new,
+                        f"key {x % 30}" if x % 4 == 0 else "",
+                        unique=unique,
+                        ttl_ms=_TTRS_MS[x % 4] if y % 7 == 0 else 0,
+                        copy_to=(_REPLIES, "dead")[: 1 + x % 2]
+                        if z % 7 == 0 and not unique
+                        else (),
+                        only_existing=x % 13 == 0,
+                        **self._choose_details(x, y),
+                    )
+                )
+            case "reserve":
+                self._request(
+                    operations.Reserve(
+                        [tube, "tube0" if x % 3 else _REPLIES][: 1 + y % 2],
+                        1 + z % 3,
+                        _WAITS_MS[y % len(_WAITS_MS)],
+                    )
+                )
+            case "subscribe" if self._subscription is None:
+                self._subscription = Subscription(
+                    [tube], 1 + y % 4, lambda: None, concurrency=1 + z % 2
+                )
+                self.core.subscribe(self._subscription, self._now_s)
+            case "subscribe" if self._subscription is not None and y % 4 == 0:
+                self.core.unsubscribe(self._subscription, self._now_s)
+                self._subscription = None
+            case "finish" if reserved:
+                self._finish(reserved[x % len(reserved)], y, z)
+            case "start" if self._subscription is not None:
+                self.core.take(self._subscription, self._now_s)
+            case "touch" if reserved:
+                self._request(operations.Touch([reservation.key for reservation in reserved]))
+            case "progress" if reserved:
+                key = reserved[x % len(reserved)].key
+                self._request(operations.ReportProgress([key], y % 5 / 4, f"step {y % 5}"))
+            case "cancel" if self._jobs:
+                id = (
+                    reserved[x % len(reserved)].job.id
+                    if reserved and y % 2
+                    else self._choose_job(x)
+                )
+                self._request(operations.CancelJobs([id]))
+            case "wait" if self._jobs:
+                id = (
+                    reserved[x % len(reserved)].job.id
+                    if reserved and y % 2
+                    else self._choose_job(x)
+                )
+                until_s = self._now_s + (0, 1, 8)[z % 3]
+                self.core.wait(id, self._now_s, until_s, until_s + 1, _ignore_result)
+            case "workflow" | "import":
+                self._send_workflow_operation(x, reserved, is_import=verb == "import")
+            case "find":
+                self._find(tube, y, z)
+            case "kick":
+                states: tuple[Literal["", "buried", "delayed"], ...] = ("", "", "buried", "delayed")
+                self._request(operations.Kick(tube, 1 + y % 4, states[z % 4]))
+            case "lease":
+                self._request(_choose_lease_operation(y, tube if z % 4 == 0 else _REPLIES))
+            case "pause":
+                self._request(operations.Pause(tube, (0, 500)[y % 2]))
+            case "policy":
+                policy = POLICIES[y % len(POLICIES)]
+                version = (x % 9) * 2 if z % 3 == 0 else None
+                self._request(
+                    operations.SetPolicies(
+                        [
+                            PolicyChange(
+                                "dead" if x % 5 == 0 and policy in _DEAD_LETTER_POLICIES else tube,
+                                policy,
+                                version,
+                            )
+                        ]
+                    )
+                )
+            case "replay":
+                selection = operations.Selection(
+                    (tube, "dead")[y % 2],
+                    "failed" if y % 3 == 0 else "",
+                    up_to=self._jobs[-1] if self._jobs else 0,
+                )
+                actions: tuple[operations.Action, ...] = ("move", "move", "kick", "delete")
+                ids = tuple(self._jobs[-40::2]) if x % 3 == 0 else ()
+                self._request(
+                    operations.Replay(selection, actions[z % 4], tube if x % 2 else "", ids=ids)
+                )
+            case "schedule":
+                self._request(_choose_schedule_operation(x, y, z, tube, self._choose_details(x, y)))
+            case "defaults" if self._level >= VERSION_0_3_LEVEL:
+                self._schedule_with_defaults(tube, y, z)
+            case "break":
+                self.break_connection()
+        self._flush()
+
+    def _make_body(self, x: int) -> bytes:
+        self._puts += 1
+        body = b"session %d job %d" % (self._number, self._puts)
+        is_large = self._world.options.has_large_bodies and x % 3
+        return body.ljust(MIN_STORED_BODY_BYTES, b".") if is_large else body
+
+    def _send_workflow_operation(
+        self, x: int, reserved: list[Reservation], is_import: bool
+    ) -> None:
+        tubes = [f"tube{number}" for number in range(self._tubes)]
+        keys = [reservation.key for reservation in reserved]
+        random, body = Random(x), self._make_body(x)
+        if is_import:
+            operation = workflows.choose_import(random, tubes, body, keys)
+        else:
+            operation = workflows.choose_operation(random, tubes, body, self._parents, keys)
+
+        is_parent = isinstance(operation, operations.Put) and operation.open_ms > 0
+
+        def replied(result: object) -> None:
+            self._job_inserted(result)
+            if isinstance(result, r.InsertedMany) and is_parent:
+                self._parents.append(result.first)
+                for next_operation in workflows.choose_children(random, tubes, body, result.first):
+                    self._request(next_operation)
+
+        if self._is_supported(operation):
+            self.core.submit(operation, self._now_s, self._now_s + _TIMEOUT_S, replied)
+
+    def _choose_job(self, number: int) -> int:
+        return self._jobs[-1 - number % min(len(self._jobs), 20)]
+
+    def _choose_details(self, x: int, y: int) -> dict[str, Any]:
+        """Return the headers and the time limit for a put, if the cluster supports them."""
+        if self._level < VERSION_0_3_LEVEL:
+            return {}
+        return {"headers": _HEADERS[x // 8 % 4], "time_limit_ms": _TIME_LIMITS_MS[y // 8 % 5]}
+
+    def _find(self, tube: str, y: int, z: int) -> None:
+        search = _SEARCHES[y % len(_SEARCHES)]
+        search = msgspec.structs.replace(search, tube=search.tube or tube)
+        self.core.read(
+            lambda id: w.FindRequest(id, search, (0, 0, 20)[z % 3], (2, 100)[z % 2]),
+            self._now_s,
+            self._now_s + _TIMEOUT_S,
+            _ignore_result,
+        )
+
+    def _schedule_with_defaults(self, tube: str, y: int, z: int) -> None:
+        """Give a tube defaults, and set a schedule that takes one or both of them."""
+        policy = Policy(max_jobs=20, default_ttr_ms=1_500, default_pri=y % 3)
+        self._request(operations.SetPolicies([PolicyChange(tube, policy)]))
+        plan = operations.Plan(
+            tube,
+            operations.NewJob(1_000, 0, 4_000, b"scheduled"),
+            every_ms=700,
+            takes_default_pri=z % 3 != 0,
+            takes_default_ttr=z % 3 != 1,
+        )
+        self._request(operations.SetSchedule(_SCHEDULES[y % len(_SCHEDULES)], plan))
+
+    def _finish(self, reserved: Reservation, y: int, z: int) -> None:
+        if self._subscription is not None and reserved in self._subscription.ready:
+            self._subscription.ready.remove(reserved)
+        choices: tuple[operations.JobsOperation, ...] = (
+            operations.Delete([reserved.key], b"done"),
+            operations.Delete([reserved.key]),
+            operations.Release([reserved.key], _DELAYS_MS[z % 4]),
+            operations.Fail([reserved.key], _DELAYS_MS[z % 4], "it failed", z % 5 == 0, z % 3 != 0),
+            self._generate_operation(reserved, z),
+        )
+        choices = tuple(filter(self._is_supported, choices))
+        operation = choices[y % len(choices)]
+        if operation.jobs == [reserved.key]:
+            self.core.finish(
+                reserved, operation, self._now_s, self._now_s + _TIMEOUT_S, _ignore_result
+            )
+        else:
+            self._request(operation)
+
+    def _generate_operation(self, reserved: Reservation, number: int) -> Any:
+        """Return an operation on `reserved`, or on the newest jobs if it needs no reservation."""
+        kind = GENERATED_OPERATIONS[number % len(GENERATED_OPERATIONS)]
+        jobs, *options = msgspec.structs.fields(kind)
+        operation = kind(
+            self._jobs[-8:] if jobs.type == list[int] else [reserved.key],
+            *(
+                _SAMPLE_VALUES[_strip_level(field.type)]
+                for field in options
+                if field.required or number % 2 == 0
+            ),
+        )
+        return msgspec.convert(msgspec.to_builtins(downgrade(operation, self._level)), kind)
+
+    def remove_schedules(self) -> None:
+        """Remove all schedules, so that the cluster becomes idle.
+
+        Call this repeatedly until none remain: a request has no effect if its session expires
+        first, and another client's pending request may still create a schedule.
+        """
+        for name in _SCHEDULES:
+            if name not in self._removing:
+                self._removing.add(name)
+                self._remove_schedule(name)
+        self._flush()
+
+    def _remove_schedule(self, name: str) -> None:
+        def reply(result: object) -> None:
+            self._removing.discard(name)
+
+        self.core.submit(
+            operations.SetSchedule(name, None), self._now_s, self._now_s + _TIMEOUT_S, reply
+        )
+
+    def _request(self, operation: operations.Operation) -> None:
+        if self._is_supported(operation):
+            self.core.submit(operation, self._now_s, self._now_s + _TIMEOUT_S, self._job_inserted)
+
+    def _job_inserted(self, result: object) -> None:
+        if isinstance(result, r.InsertedMany):
+            self._jobs.extend(range(result.first, result.first + result.count))
+
+    def end(self) -> None:
+        """End the session, and disconnect."""
+
+        def ended(result: object) -> None:
+            self.is_ended = True
+
+        self.core.close(self._now_s, ended)
+        self._flush()
+
+    # -- the connection -----------------------------------------------------------------------
+
+    def break_connection(self) -> None:
+        """Break the connection to simulate a network failure."""
+        connection = self._connection
+        if connection is not None:
+            self.connection_lost()
+            connection.process.call_soon(connection.close)
+
+    def connection_lost(self) -> None:
+        """Reset the connection state."""
+        if self._connection is not None:
+            self._connection = None
+            self.core.lost(self._now_s, "connection lost")
+            self.core.output()
+
+    def connection_closed(self, connection: _Connection) -> None:
+        """Handle a connection that the node has closed."""
+        if self._connection is connection:
+            self.connection_lost()
+
+    def _tick(self) -> None:
+        if self.is_ended:
+            self.break_connection()
+            return
+        if not self.core.tick(self._now_s):
+            self.break_connection()
+        if self._connection is None and self.core.wants_connection(self._now_s):
+            process = self._world.choose_process(self._random.randrange(1 << 30))
+            if process is not None and process.node.supports_client_sessions:
+                self._connection = _Connection(
+                    self, process, partial(self._world.scheduler.after, 0), self._choose_login()
+                )
+                self.core.connected(self._now_s)
+        self._flush()
+        self._world.scheduler.after(_TICK_US, self._tick)
+
+    def _choose_login(self) -> Login | None:
+        """Return the credentials for a new connection. After the faults, they have all rights."""
+        users = self._world.users
+        if users is None:
+            return None
+        return NODE_LOGIN if self._world.healed else users.choose_login(self._number)
+
+    def _flush(self) -> None:
+        data = self.core.output()
+        connection = self._connection
+        if not data or connection is None:
+            return
+        token = self.core.token
+        requests = connection.sent.feed_all(data)
+        for request in requests:
+            if (
+                isinstance(request, w.OperationRequest)
+                and (token, request.id) not in self._calls_by_id
+            ):
+                operation = msgspec.msgpack.decode(msgspec.msgpack.encode(request.what))
+                call = RecordedCall(
+                    [SESSION_REQUEST, token, request.id], self._world.now_us(), operation=operation
+                )
+                self._calls_by_id[token, request.id] = call
+                self.calls.append(call)
+        connection.token = token
+        connection.process.call_soon(connection.arrive, requests)
+
+    def reply_received(self, connection: _Connection, answer: w.Answer | w.AttachedHello) -> None:
+        """Record a reply from the node and pass it to the client."""
+        if connection is not self._connection or not connection.process.alive:
+            return
+        if isinstance(answer, w.Answer) and answer.id:
+            self._record_reply(connection.token, answer)
+        data = w.encode_response(answer) if isinstance(answer, w.Answer) else w.encode_hello(answer)
+        if not self.core.received(data, self._now_s):
+            self.break_connection()
+        self._flush()
+
+    def _record_reply(self, token: bytes, answer: w.Answer) -> None:
+        call = self._calls_by_id.get((token, answer.id))
+        if call is None:
+            return  # a reply to a read
+        reply = [
+            REQUEST_REPLY,
+            answer.id,
+            msgspec.msgpack.decode(msgspec.msgpack.encode(answer.reply)),
+        ]
+        now_us = self._world.now_us()
+        self._world.record_event(
+            "session hears",
+            self._number,
+            answer.id,
+            answer.index,
+            crc32(msgspec.msgpack.encode(reply)),
+            detail=str(reply),
+        )
+        if answer.index:
+            self._world.checks.check_reply(answer.index, False, 0)
+        if isinstance(answer.reply, r.Pushed) or call.replied_at is not None:
+            self.calls.append(
+                RecordedCall(
+                    call.command,
+                    call.sent_at,
+                    replied_at=now_us,
+                    index=answer.index,
+                    reply=reply,
+                    operation=call.operation,
+                )
+            )
+        else:
+            call.replied_at, call.index, call.reply = now_us, answer.index, reply
+
+
+def _choose_lease_operation(number: int, tube: str) -> operations.Operation:
+    choices = (
+        operations.Declare(tube, temporary=True),
+        operations.Undeclare(tube),
+        operations.SetPolicies([PolicyChange(tube, Policy(expires_ms=3_000, max_jobs=4))]),
+        operations.Reserve([tube]),
+    )
+    return choices[number % len(choices)]
+
+
+def _choose_schedule_operation(
+    x: int, y: int, z: int, tube: str, details: dict[str, Any]
+) -> operations.ScheduleOperation:
+    name = _SCHEDULES[x % len(_SCHEDULES)]
+    if z % 4 == 0:
+        return operations.PauseSchedule(name, y % 2 == 0)
+    if z % 4 == 1:
+        return operations.RunSchedule(name)
+    job = operations.NewJob(y % 3 * 1_000, 0, 4_000, b"scheduled")
+    every_ms = (300, 700, 2_000)[y % 3]
+    return operations.SetSchedule(
+        name,
+        operations.Plan(
+            tube,
+            job,
+            every_ms=every_ms,
+            puts_missed=x % 2 == 0,
+            skips_overlap=z % 3 == 0,
+            **details,
+        ),
+    )
+
+
+def _strip_level(annotation: Any) -> Any:
+    return get_args(annotation)[0] if get_origin(annotation) is Annotated else annotation
+
+
+def _ignore_result(result: object) -> None:
+    pass
+
+
+class _RequestDecoder:
+    """Decoder for the requests on a connection."""
+
+    def __init__(self) -> None:
+        self._decoder = FrameDecoder()
+        self._decoder.raise_size_limit()
+
+    def feed_all(self, data: bytes) -> list[Any]:
+        self._decoder.feed(data)
+        found: list[Any] = []
+        while (body := self._decoder.next_frame()) is not None:
+            found.append(
+                w.decode_client_hello(body)
+                if body.startswith(b"raftd-client")
+                else w.decode_request(body)
+            )
+        return found
+
+
+class _Connection:
+    """A client connection to a process. It stands in for the client listener."""
+
+    def __init__(
+        self, owner: SimSession, process: Process, later: Callable[..., object], login: Login | None
+    ) -> None:
+        self.process = process
+        self._login = login
+        self._later = later
+        self.sent = _RequestDecoder()
+        self.token = b""
+        self._owner = owner
+        self._session: SessionChannel | None = None
+        self._reads: JobReads | None = None
+        self._is_closed = False
+
+    def arrive(self, requests: list[Any]) -> None:
+        if self._is_closed:
+            return
+        node = self.process.node
+        for request in requests:
+            if isinstance(request, w.SessionHello):
+                self._session = node.open_client_session(self._lost, self._on_reply)
+                self._session.login = self._login
+                self._session.attach(request.session_token, request.name)
+            elif isinstance(request, w.OperationRequest) and self._session is not None:
+                operation = request.what
+                if isinstance(operation, operations.Subscribe) and not self._owner.reports_start:
+                    operation = msgspec.structs.replace(operation, reports_start=False)
+                self._session.submit(request.id, request.answered, request.waiting, operation)
+            elif isinstance(request, w.WaitRequest):
+                self._open_reads().wait(request, self._send_reply)
+            elif isinstance(request, w.FindRequest):
+                self._open_reads().find(request, self._send_reply)
+            elif isinstance(request, w.PingRequest):
+                self._send_reply(w.Answer(request.id, 0, w.Done()))
+        node.wake()
+
+    def _open_reads(self) -> JobReads:
+        if self._reads is None:
+            self._reads = JobReads(self.process, self._owner.checks, self._owner.calls, self._lost)
+        return self._reads
+
+    def _on_reply(self, id: int, reply: Any, index: int) -> None:
+        if isinstance(reply, r.Attached):
+            self._send_reply(
+                w.AttachedHello(
+                    "sim",
+                    self.process.node_id,
+                    65_535,
+                    reply.session,
+                    reply.epoch,
+                    reply.last_id,
+                    0,
+                    0,
+                    self.process.node.config.level,
+                )
+            )
+        elif isinstance(reply, r.NotAuthorized) and not id:
+            self._send_reply(w.Answer(0, 0, w.Failed(AdminOutcome.NOT_AUTHORIZED, "login refused")))
+        else:
+            self._send_reply(w.Answer(id, index, reply))
+
+    def _send_reply(self, answer: w.Answer | w.AttachedHello) -> None:
+        self._later(self._owner.reply_received, self, answer)
+
+    def _lost(self) -> None:
+        """Notify the client that the node has closed the connection."""
+        self._is_closed = True
+        self._later(self._owner.connection_closed, self)
+        self.process.call_soon(self.close)
+
+    def close(self) -> None:
+        self._is_closed = True
+        for channel in (self._session, self._reads):
+            if channel is not None:
+                channel.close()
+                self.process.node.wake()

@@ -1,0 +1,105 @@
+"""Random operations on groups, parent jobs, successors, unique keys and values."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+
+from msgspec.structs import replace
+
+from raftd.lab.sim.model.policies import GROUP_EXAMPLES
+from raftd.schema import operations as o
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.tube_purposes import VALUE_DELAY_S
+
+_KINDS = {"group": 8, "parent": 4, "child": 2, "close": 1, "cancel": 1, "replace": 4, "step": 4}
+_DELAYS_MS = (0, 0, 0, 700)
+
+
+def choose_operation(
+    random: Random,
+    tubes: Sequence[str],
+    body: bytes,
+    parents: Sequence[int],
+    reserved: Sequence[o.JobAndToken],
+) -> o.ConnectionOperation:
+    """Return an operation that may refer to one of the latest `parents` or a `reserved` job."""
+    parent = random.choice(parents[-3:]) if parents else 0
+    put = _choose_put(random, tubes, body)
+    match random.choices([*_KINDS, "policy"], [*_KINDS.values(), 2])[0]:
+        case "policy":
+            policy = Policy(**random.choice(GROUP_EXAMPLES))
+            tube = "dead" if not policy.dead_letter and random.random() < 0.2 else put.tube
+            return o.SetPolicies([PolicyChange(tube, policy)])
+        case "parent":
+            open_ms = random.choice((1_000, 8_000))
+            return replace(
+                put, jobs=put.jobs[:1], parent=random.choice((0, parent)), open_ms=open_ms
+            )
+        case "child":
+            return replace(put, parent=parent)
+        case "close":
+            return o.CloseParents([parent])
+        case "cancel":
+            return o.CancelJobs([parent])
+        case "replace":
+            unique = o.Unique(
+                f"kind {random.randrange(2)}", False, 0, True, random.choice(_DELAYS_MS)
+            )
+            return replace(put, jobs=put.jobs[:1], unique=unique)
+        case "step" if reserved:
+            sibling = replace(
+                _choose_put(random, tubes, b"next"), parent=random.choice((0, parent))
+            )
+            return o.DeleteAndPut(random.choice(reserved), [sibling, put][: random.randint(1, 2)])
+    if random.random() < 0.3:
+        return _choose_value(random, body)
+    return replace(put, is_follow_up=random.choice((None, True, True, False)))
+
+
+def choose_import(
+    random: Random, tubes: Sequence[str], body: bytes, reserved: Sequence[o.JobAndToken]
+) -> o.ConnectionOperation:
+    """Return a put of buried jobs, a policy for them, or a step that is not started work."""
+    put, buried = (replace(_choose_put(random, tubes, body), is_follow_up=False) for _ in range(2))
+    buried = replace(buried, jobs=[replace(job, delay_ms=0) for job in buried.jobs], is_buried=True)
+    if random.random() < 0.2:
+        return o.SetPolicies([PolicyChange(put.tube, Policy(is_ordered=True, holds_on_dead=True))])
+    if random.random() < 0.3:  # the first job of a group can hold it
+        buried = replace(buried, group=f"new {random.randrange(20)}")
+    if reserved and random.random() < 0.5:
+        return o.DeleteAndPut(random.choice(reserved), [buried, put])
+    return buried
+
+
+def _choose_value(random: Random, body: bytes) -> o.Put:
+    """Return the put of a framework's result, or of the state of a chord."""
+    key = f"{random.choice(('task ', 'task ', 'chord-unlock-'))}{random.randrange(4)}"
+    return o.Put(
+        "results;sim",
+        [o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, body)],
+        unique=o.Unique(key, replaces=random.random() < 0.7),
+        ttl_ms=random.choice((2_000, 600_000)),
+        is_pinned=random.choice((None, None, True, False)),
+    )
+
+
+def choose_children(
+    random: Random, tubes: Sequence[str], body: bytes, parent: int
+) -> list[o.ConnectionOperation]:
+    """Return the operations that follow the put of a parent, which usually close it."""
+    children = replace(_choose_put(random, tubes, body), parent=parent)
+    close, cancel = o.CloseParents([parent]), o.CancelJobs([parent])
+    ends: tuple[list[o.ConnectionOperation], ...] = ([close], [close], [close], [close, cancel], [])
+    return [children, *random.choice(ends)]
+
+
+def _choose_put(random: Random, tubes: Sequence[str], body: bytes) -> o.Put:
+    ttr_ms = random.choice((1_500, 60_000))
+    job = o.NewJob(random.choice((0, 1_000, 1_000)), random.choice(_DELAYS_MS), ttr_ms, body)
+    return o.Put(
+        random.choice(tubes),
+        [job] * random.choice((1, 1, 3)),
+        ttl_ms=random.choice((0, 0, 0, 0, 2_000)),
+        group=random.choice(("a", "a", "b", "é", "")),
+    )

@@ -1,0 +1,129 @@
+"""Reference model of parent jobs and successors, used by `queue.py`.
+
+A job has the id of its `parent` and of its `successor` until it ends, or 0. A child that has died
+has a `former parent`. A job that waits for other jobs is delayed, and `WAITING_MS` is added to its
+deadline.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.lab.sim.model import tracking
+from raftd.lab.sim.model import users as access
+from raftd.lab.sim.model.users import NOT_FOUND, Key, Refusal
+
+WAITING_MS = 1 << 60
+_VERSION_0_4_LEVEL = 9
+_OUTCOMES = ("done", "dead", "cancelled", "expired", "removed")
+
+Model = Any  # avoids a circular import
+Job = dict[str, Any]
+
+
+def is_waiting(job: Job) -> bool:
+    return bool(job["state"] == "delayed" and (job["deadline"] >= WAITING_MS or "value" in job))
+
+
+def _find_pending(model: Model, id: int) -> list[Job]:
+    return [job for job in model.jobs.values() if job["parent"] == id]
+
+
+def describe_children(model: Model, id: int) -> list[Any] | None:
+    parent = model.parents.get(id)
+    if parent is None:
+        return None
+    pending = _find_pending(model, id)
+    buried = sum(job["state"] == "buried" for job in pending)
+    outcomes = [parent["outcomes"].count(outcome) for outcome in _OUTCOMES]
+    return [parent["open"], len(parent["children"]), len(pending), buried, *outcomes]
+
+
+def job_created(model: Model, job: Job, parent: int, open_ms: int) -> None:
+    if parent in model.parents:
+        job["parent"] = parent
+        model.parents[parent]["children"].append(job["id"])
+    if open_ms:
+        new = {"open": True, "children": [], "outcomes": [], "cancelled": 0}
+        model.parents[job["id"]] = new | {"due": model.now_ms + open_ms}
+
+
+def job_restored(model: Model, job: Job, id: int) -> None:
+    """Return a job that is put back to the front of its group, and to its parent `id`."""
+    if job["group"] and model.level >= _VERSION_0_4_LEVEL:
+        job["position"] = -1
+    if id in model.parents and id in model.jobs and is_waiting(model.jobs[id]):
+        parent = model.parents[id]
+        if job["id"] in parent["children"] and "done" in parent["outcomes"]:
+            parent["outcomes"].remove("done")
+            job["parent"] = id
+
+
+def check_parent(model: Model, key: Key, id: int) -> Refusal:
+    """Return an error reply unless the session can add a child to the job `id`."""
+    is_gone = id <= model.last_id and id not in model.jobs and id not in model.parents
+    is_unknown = id not in model.endings or id in model.inherited
+    is_abandoned = is_unknown or model.endings[id][1] in ("expired", "removed")
+    if model.level >= _VERSION_0_4_LEVEL and is_gone and is_abandoned:
+        return None
+    refusal = access.require_job(model, key, "put", id) if model.users else None
+    can_add = id in model.parents and id in model.jobs and is_waiting(model.jobs[id])
+    return refusal or (None if can_add else [NOT_FOUND])
+
+
+def close(model: Model, key: Key, id: int) -> Refusal:
+    if id not in model.jobs or id not in model.parents:
+        return [NOT_FOUND]
+    if model.parents[id]["open"]:
+        due = None if _find_pending(model, id) else model.now_ms
+        model.parents[id] |= {"open": False, "due": due}
+    return None
+
+
+def is_superseded(model: Model, job: Job) -> bool:
+    has_successor = job["successor"] in model.jobs and is_waiting(model.jobs[job["successor"]])
+    return has_successor and model.level >= _VERSION_0_4_LEVEL
+
+
+def job_ended(model: Model, job: Job, outcome: str) -> None:
+    if job["successor"] in model.jobs and is_waiting(model.jobs[job["successor"]]):
+        _end_wait(model, model.jobs[job["successor"]])
+    id = job["parent"]
+    job |= {"parent": 0, "successor": 0}
+    if id and outcome == "dead" and model.level >= _VERSION_0_4_LEVEL:
+        job["former parent"] = id
+    if (parent := model.parents.get(id)) is not None:
+        parent["outcomes"].append(outcome)
+        if parent["due"] is None and not _find_pending(model, id):
+            parent["due"] = model.now_ms
+
+
+def job_removed(model: Model, job: Job, outcome: str) -> None:
+    job_ended(model, job, outcome)
+    if outcome == "cancelled" and job["id"] in model.parents and _find_pending(model, job["id"]):
+        model.parents[job["id"]]["due"] = model.now_ms
+    else:
+        model.parents.pop(job["id"], None)
+
+
+def _end_wait(model: Model, job: Job) -> None:
+    job["deadline"] = max(model.now_ms, job["deadline"] - WAITING_MS)
+    model.start_ttl(job)
+
+
+def timer_fired(model: Model, id: int) -> None:
+    parent = model.parents[id]
+    parent["due"] = None
+    if id not in model.jobs:
+        child = model.jobs.get(parent["children"][parent["cancelled"]])
+        parent |= {"cancelled": parent["cancelled"] + 1, "due": model.now_ms}
+        if parent["cancelled"] == len(parent["children"]):
+            del model.parents[id]
+        if child is not None and child["parent"]:
+            model.spend(model.cost["eviction"])
+            tracking.cancel(model, child)
+    elif parent["open"]:
+        model.ended["expired"] += 1
+        model.remove(model.jobs[id], "expired")
+    elif not _find_pending(model, id):
+        _end_wait(model, model.jobs[id])

@@ -1,0 +1,220 @@
+"""Reference model of the puts of several jobs, of replacing, and of finishing with successors."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from raftd.lab.sim.model import capacity, dependencies, policies
+from raftd.lab.sim.model import users as access
+from raftd.lab.sim.model.capacity import VALUE_DELAY_MS, RequestCost
+from raftd.lab.sim.model.policies import TUBE_FULL
+from raftd.lab.sim.model.users import NOT_AUTHORIZED, NOT_FOUND, Key, Refusal
+
+# Tags of replies (`raftd/schema/replies.py`).
+_INSERTED_MANY, _KEY_REUSED, _UNCHANGED_JOBS = 18, 19, 26
+_DELETE = 7
+
+Model = Any  # avoids a circular import
+Job = dict[str, Any]
+
+
+class PutFields(NamedTuple):
+    """The fields of a put operation. The listener has already applied the tube's defaults."""
+
+    tube: str
+    jobs: Sequence[Any] = ()
+    key: str = ""
+    fingerprint: bytes = b""
+    unique: Any = None
+    takes_default_pri: bool = False
+    takes_default_ttr: bool = False
+    ttl_ms: int = 0
+    copy_to: Sequence[str] = ()
+    only_existing: bool = False
+    headers: Any = ()
+    time_limit_ms: int = 0
+    group: str = ""
+    parent: int = 0
+    open_ms: int = 0
+    is_follow_up: bool | None = None
+    is_pinned: bool | None = None
+    is_buried: bool = False
+
+
+def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -> list[Any]:
+    name = access.scope_key(model, key, put.key)
+    for known, fingerprint, ids in model.known_keys() if name else ():
+        if known == name:
+            is_same = fingerprint == put.fingerprint
+            return [_INSERTED_MANY, ids[0], len(ids), True] if is_same else [_KEY_REUSED]
+    if only_topic and put.tube not in model.topics:
+        return [NOT_FOUND]
+    reply = _put_new(model, key, put)
+    if name and reply[0] == _INSERTED_MANY:
+        model.remember_key(name, put.fingerprint, list(range(reply[1], reply[1] + reply[2])))
+    return reply
+
+
+def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
+    tubes = [put.tube, *put.copy_to]
+    tubes = [tube for tube in tubes if not put.only_existing or tube in model.tubes()]
+    if not tubes:
+        return [NOT_FOUND]
+    if put.parent and (refusal := dependencies.check_parent(model, key, put.parent)):
+        return refusal
+    cost = RequestCost().add_put(model, put, tubes)
+    count = cost.jobs
+    model.steps += count * model.cost["job"]
+    old = policies.find_unique_job(model, put.tube, put.unique[0]) if put.unique else None
+    is_value = put.unique and put.tube.startswith("results;") and put.jobs[0][1] >= VALUE_DELAY_MS
+    if is_value and old is None and model.level >= capacity.LEVEL:
+        return _put_value(model, key, put, cost)
+    if put.unique and any(put.unique[3:]):
+        return _put_replacing(model, key, put, old, cost)
+    if old is not None:
+        return _put_duplicate(model, key, put, old, cost)
+    if refusal := admit_put(model, key, cost, put.is_follow_up):
+        return refusal
+    first = model.last_id + 1
+    for tube in tubes:
+        for new in put.jobs:
+            model.insert(PutFields(tube, *put[1:]), *new, is_waiting=put.open_ms > 0)
+    return [_INSERTED_MANY, first, count, False]
+
+
+def admit_put(model: Model, key: Key, cost: RequestCost, claim: bool | None = None) -> Refusal:
+    user = access.find_session_user(model, key)
+    return capacity.admit(model, user, cost, capacity.is_follow_up(model, key, claim))
+
+
+def _put_duplicate(
+    model: Model, key: Key, put: PutFields, old: Job, cost: RequestCost
+) -> list[Any]:
+    refusal = _check_old_put(model, key, cost)
+    if model.level >= capacity.LEVEL and put.key:
+        refusal = admit_put(model, key, RequestCost(1, capacity.text_bytes(put.key)))
+    return refusal or [_INSERTED_MANY, old["id"], 1, True]
+
+
+def _check_old_put(model: Model, key: Key, cost: RequestCost) -> Refusal:
+    """Check a put that creates no job, below feature level 9. It is free at level 8."""
+    if model.level >= capacity.LEVEL:
+        return None
+    user, cost.growth = access.find_session_user(model, key), {}
+    return capacity.admit(model, user and dict(user) if model.level == 8 else user, cost, False)
+
+
+def _put_value(model: Model, key: Key, put: PutFields, cost: RequestCost) -> list[Any]:
+    (pri, _, ttr_ms, body), name = put.jobs[0], put.unique[0]
+    values = [job for job in capacity.find_values(model) if job["tube"] == put.tube]
+    stored = next((job for job in values if job["value"][0] == name), None)
+    old = stored if stored and model.now_ms < stored["deadline"] else None
+    if old is not None and not any(put.unique[3:]):
+        return _put_duplicate(model, key, put, old, cost)
+    is_pinned = put.is_pinned
+    if is_pinned is None:
+        is_pinned = capacity.is_needed_by_chord(put.tube, name, body)
+    cost.memory, cost.disk = 900 * (put.tube not in model.tubes()), 0
+    if is_pinned:
+        cost.memory += capacity.value_bytes(name, body)
+        cost.disk = len(body)
+        if old is not None and old["value"][1] is None:
+            cost.memory -= capacity.value_bytes(name, old["body"])
+            cost.disk -= len(old["body"])
+    if old is not None:
+        growth = len(body) - len(old["body"])
+        cost.growth = {put.tube: (0, growth)} if growth > 0 else {}
+    is_started = not is_pinned or capacity.is_follow_up(model, key, put.is_follow_up is not False)
+    if refusal := capacity.admit(model, access.find_session_user(model, key), cost, is_started):
+        return refusal
+    if stored is not None:
+        model.forget(stored)
+    else:
+        model.total += 1
+        model.puts[put.tube] = model.puts.get(put.tube, 0) + 1
+    kept = stored if is_pinned else None
+    model.last_id += kept is None
+    job = model.new_job(
+        kept["id"] if kept else model.last_id, PutFields(put.tube), pri, ttr_ms, body
+    )
+    lifetimes = (put.ttl_ms, policies.policy_field(model, job, "ttl"), VALUE_DELAY_MS // 2)
+    owner = None if is_pinned else access.identity(model, access.find_login(model, key))
+    job |= {"value": [name, owner], "state": "delayed", "created": (kept or job)["created"]}
+    job["deadline"] = model.now_ms + min(filter(None, lifetimes))
+    return [_INSERTED_MANY, job["id"], 1, old is not None]
+
+
+def admit_results(model: Model, key: Key, jobs: list[Any], result: bytes = b"") -> Refusal:
+    cost, found = RequestCost(), {}
+    for id, token in jobs:
+        is_refused = model.users and access.require_reservation(model, key, id, token)
+        if not is_refused and (job := model.find_reserved(key, id, token)) is not None:
+            found[id] = job
+    for job in found.values():
+        cost.add_result(model, job, result)
+        cost.remove_job(model, job)
+    if not cost.other or model.level < capacity.LEVEL:
+        return None
+    return capacity.admit(model, access.find_session_user(model, key), cost, True)
+
+
+def _put_replacing(
+    model: Model, key: Key, put: PutFields, old: Job | None, cost: RequestCost
+) -> list[Any]:
+    (pri, delay_ms, ttr_ms, body), max_delay_ms = put.jobs[0], put.unique[4]
+    queued = old if old is not None and old["state"] != "reserved" else None
+    if max_delay_ms:
+        until_ms = (queued["created"] if queued else model.now_ms) + max_delay_ms
+        delay_ms = max(0, min(delay_ms, until_ms - model.now_ms))
+    if queued is not None:
+        max_bytes = policies.policy_field(model, queued, "max_bytes")
+        others = [job for job in model.jobs.values() if job["tube"] == put.tube and job is not old]
+        size = len(body) + sum(len(job["body"]) for job in others)
+        if max_bytes and size > max_bytes and len(body) > len(queued["body"]):
+            return _check_old_put(model, key, cost) or [TUBE_FULL]
+        cost.remove_job(model, queued)
+        cost.growth = {}
+        if refusal := admit_put(model, key, cost, put.is_follow_up):
+            return refusal
+        model.forget(queued)
+        job = model.new_job(queued["id"], put, pri, ttr_ms, body)
+        job["created"] = queued["created"]
+        model.place(job, put, delay_ms, dependencies.is_waiting(queued))
+        return [_INSERTED_MANY, job["id"], 1, True]
+    if refusal := admit_put(model, key, cost, put.is_follow_up):
+        return refusal
+    if old is not None:
+        policies.free_unique_key(old)
+        old["successor"] = model.last_id + 1
+    id = model.insert(put, pri, delay_ms, ttr_ms, body, is_waiting=old is not None)
+    return [_INSERTED_MANY, id, 1, False]
+
+
+def delete_and_put(
+    model: Model, key: Key, reservation: list[int], operations: list[Any], result: bytes = b""
+) -> list[Any]:
+    id, token = reservation
+    refusal = access.require_reservation(model, key, id, token) if model.users else None
+    job = model.find_reserved(key, id, token)
+    if refusal or job is None:
+        return [NOT_AUTHORIZED] if refusal == [NOT_AUTHORIZED] else [_UNCHANGED_JOBS, [id]]
+    puts = [PutFields(*fields) for _, *fields in operations]
+    for put in puts:
+        if put.parent and (refusal := dependencies.check_parent(model, key, put.parent)):
+            return refusal
+    cost = RequestCost()
+    for put in puts:
+        cost.add_put(model, put, [put.tube])
+    cost.add_result(model, job, result)
+    cost.remove_job(model, job)
+    is_small = cost.jobs <= 1 and sum(map(len, cost.bodies)) <= len(job["body"])
+    user = access.find_session_user(model, key)
+    is_started = False not in [put.is_follow_up for put in puts]
+    if refusal := capacity.admit(
+        model, user, cost, is_started if model.level >= capacity.LEVEL else is_small
+    ):
+        return refusal
+    ids = [model.insert(put, *new) for put in puts for new in put.jobs]
+    model.run_line_command(_DELETE, key, id, token, result)
+    return [_INSERTED_MANY, ids[0], len(ids), False]

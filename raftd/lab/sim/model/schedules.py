@@ -1,0 +1,156 @@
+"""Reference model of schedules, used by `queue.py`.
+
+A schedule is a dict of its version, plan, paused flag, next and last occurrences, last job and
+counters.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.lab.sim.model import capacity, policies
+from raftd.lab.sim.model import users as access
+from raftd.lab.sim.model.puts import PutFields
+
+SET, PAUSE, RUN = 19, 20, 21
+NOT_FOUND, PAUSED, INSERTED_MANY, TUBE_FULL, SCHEDULE_SET, SCHEDULE_REFUSED = 10, 14, 18, 31, 35, 36
+_MAX_SCHEDULES = 1_000
+#: The defaults of the fields of a plan that older feature levels omit, from the ninth field on.
+_PLAN_DEFAULTS: tuple[Any, ...] = (False, False, [], 0)
+#: Feature level from which the next occurrence can move to an earlier time, and a dead job no
+#: longer counts as running.
+_CORRECTIONS_LEVEL = 7
+
+Model = Any  # avoids a circular import
+
+
+def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) -> list[Any]:
+    tag, name, *rest = operation
+    schedule = model.schedules.get(name)
+    if tag == SET:
+        plan, version = rest
+        plan = plan and [*plan, *_PLAN_DEFAULTS[len(plan) - 8 :]]
+        if plan is not None and (refusal := _admit_plan(model, key, plan, schedule)):
+            return refusal
+        current_version = schedule["version"] if schedule is not None else 0
+        if version is not None and version != current_version:
+            return [SCHEDULE_REFUSED, "conflict", current_version]
+        if plan is not None and schedule is None and len(model.schedules) >= _MAX_SCHEDULES:
+            return [SCHEDULE_REFUSED, "too-many", 0]
+        model.last_schedule += 1
+        model.schedules.pop(name, None)
+        if plan is not None:
+            new = {
+                "version": model.last_schedule,
+                "plan": plan,
+                "owner": access.identity(model, access.find_login(model, key))
+                if model.level >= capacity.LEVEL
+                else "",
+                "paused": False,
+                "next": 0,
+                "last": 0,
+                "job": 0,
+                "put": 0,
+                "skipped": 0,
+            }
+            model.schedules[name] = new
+        return [SCHEDULE_SET, model.last_schedule]
+    if schedule is None:
+        return [NOT_FOUND]
+    if tag == PAUSE:
+        (is_paused,) = rest
+        if schedule["paused"] != is_paused:
+            schedule |= {"paused": is_paused, "next": 0}
+            _move_to_end(model, name)
+        return [PAUSED]
+    user, size = access.find_session_user(model, key), len(schedule["plan"][1][3])
+    if model.level >= capacity.LEVEL:
+        if refusal := _put(model, schedule, user):
+            return refusal if refusal == [access.OVER_QUOTA] else [TUBE_FULL]
+    elif not access.admit_put(model, user, 1, size):
+        return [access.OVER_QUOTA]
+    elif _put(model, schedule, None):
+        return [TUBE_FULL]
+    else:
+        access.jobs_created(model, user, 1, size)
+    return [INSERTED_MANY, schedule["job"], 1, False]
+
+
+def _admit_plan(model: Model, key: tuple[int, int], plan: list[Any], old: Any) -> access.Refusal:
+    size = capacity.count_plan_bytes(plan)
+    growth = size - (capacity.count_plan_bytes(old["plan"]) if old is not None else -900)
+    if growth <= 0:
+        return None
+    if model.level < capacity.LEVEL:
+        return [policies.OUT_OF_MEMORY] if model.is_memory_low else None
+    user = access.find_session_user(model, key)
+    return capacity.admit(model, user, capacity.RequestCost(0, size, growth), False)
+
+
+def _find_owner(model: Model, schedule: dict[str, Any]) -> access.User | None:
+    users = model.users.items()
+    return next(
+        (user for name, user in users if f"{name} {user['since']}" == schedule["owner"]), None
+    )
+
+
+def _move_to_end(model: Model, name: str) -> None:
+    model.schedules[name] = model.schedules.pop(name)
+
+
+def tick(
+    model: Model, name: str, version: int, due_ms: int, next_ms: int, should_put: bool
+) -> None:
+    schedule = model.schedules.get(name)
+    if (
+        schedule is None
+        or schedule["version"] != version
+        or schedule["paused"]
+        or schedule["next"] != due_ms
+        or (0 < next_ms <= due_ms and (should_put or next_ms == due_ms))
+    ):
+        return
+    if 0 < next_ms < due_ms:
+        if model.level >= _CORRECTIONS_LEVEL:
+            schedule["next"] = next_ms
+            _move_to_end(model, name)
+        return
+    if due_ms:
+        if should_put or model.level < _CORRECTIONS_LEVEL:
+            schedule["last"] = due_ms
+        overlaps = schedule["plan"][7] and _is_running(model, schedule["job"])
+        is_put = (
+            should_put and not overlaps and not _put(model, schedule, _find_owner(model, schedule))
+        )
+        schedule["put" if is_put else "skipped"] += 1
+    schedule["next"] = next_ms
+    if next_ms:
+        _move_to_end(model, name)
+    else:
+        del model.schedules[name]
+
+
+def _is_running(model: Model, id: int) -> bool:
+    job = model.jobs.get(id)
+    if job is None or model.level < _CORRECTIONS_LEVEL:
+        return job is not None
+    return job["state"] != "buried" and not job["dead_reason"]
+
+
+def _put(model: Model, schedule: dict[str, Any], user: access.User | None) -> access.Refusal:
+    tube, (pri, delay_ms, ttr_ms, body), *_ = schedule["plan"]
+    takes_pri, takes_ttr, *details = schedule["plan"][8:]
+    policy = model.policies.get(tube, {})
+    if takes_pri and policy.get("default_pri") is not None:
+        pri = policy["default_pri"]
+    if takes_ttr and policy.get("default_ttr"):
+        ttr_ms = policy["default_ttr"]
+    options = dict(zip(("headers", "time_limit_ms"), details, strict=False))
+    put = PutFields(tube, [[pri, delay_ms, ttr_ms, body]], **options)
+    cost = capacity.RequestCost().add_put(model, put, [tube])
+    if model.level < capacity.LEVEL:
+        cost.bodies = []  # the size is checked only when the schedule is set
+    if refusal := capacity.admit(model, user, cost, False):
+        return refusal
+    schedule["job"] = model.insert(put, pri, delay_ms, ttr_ms, body)
+    return None

@@ -1,0 +1,134 @@
+"""Mutants for users, permissions and quotas."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.jobs import reservations
+from raftd.jobs.auth import permissions
+from raftd.jobs.auth import users as access
+from raftd.jobs.auth.users import Access, User
+from raftd.jobs.handlers import job_operations, schedules
+from raftd.jobs.state import Queue
+from raftd.lab.sim.mutants.registry import mutant
+from raftd.schema import users
+from raftd.schema.replies import AccessRefused
+
+# -- rights (I34) -------------------------------------------------------------------------------
+
+
+@mutant("denial ignored", users.Tubes, "__init__")
+def _denial_ignored(original: Any) -> Any:
+    return lambda self, grants, right: original(
+        self, [grant for grant in grants if not grant.is_denied], right
+    )
+
+
+@mutant("revoked right stays cached", Access, "replace")
+def _revoked_right_stays_cached(original: Any) -> Any:
+    def replace(self: Any, name: str, user: User | None) -> None:
+        cached = dict(self._tubes)
+        original(self, name, user)
+        self._tubes.update(cached)
+
+    return replace
+
+
+@mutant("revoked login stays cached", Access, "replace")
+def _revoked_login_stays_cached(original: Any) -> Any:
+    def replace(self: Any, name: str, user: User | None) -> None:
+        cached = dict(self._principals)
+        original(self, name, user)
+        self._principals.update(cached)
+
+    return replace
+
+
+@mutant("expired token accepted", Access, "_find_principal")
+def _expired_token_accepted(original: Any) -> Any:
+    return lambda self, login, now_ms: original(self, login, 0)
+
+
+@mutant(
+    "refused worker keeps its job", job_operations, "expire_if_revoked", detected_by_simulator=False
+)
+def _refused_worker_keeps_its_job(original: Any) -> Any:
+    return lambda *args: None
+
+
+@mutant("waiting worker keeps a revoked right", reservations, "deliver_job", seed=317)
+def _waiting_worker_keeps_a_revoked_right(original: Any) -> Any:
+    def deliver_job(queue: Queue, *args: Any) -> None:
+        has_right, permissions.has_right = permissions.has_right, lambda *args, **names: True
+        try:
+            original(queue, *args)
+        finally:
+            permissions.has_right = has_right
+
+    return deliver_job
+
+
+# -- quotas (I35) -------------------------------------------------------------------------------
+
+
+@mutant("put rate not limited", User, "has_quota", seed=25)
+def _put_rate_not_limited(original: Any) -> Any:
+    return lambda *args: True
+
+
+@mutant("run of puts not charged", User, "try_charge_each", seed=25)
+def _run_of_puts_not_charged(original: Any) -> Any:
+    return lambda *args: True
+
+
+@mutant("declared tubes not limited", Access, "can_declare_tube", seed=773)
+def _declared_tubes_not_limited(original: Any) -> Any:
+    return lambda *args: True
+
+
+@mutant("put charged twice", User, "has_quota")
+def _put_charged_when_checked(original: Any) -> Any:
+    def has_quota(user: User, *arguments: int) -> bool:
+        is_admitted: bool = original(user, *arguments)
+        if is_admitted:
+            user.charge_quota(*arguments)
+        return is_admitted
+
+    return has_quota
+
+
+# -- operators (I36) ----------------------------------------------------------------------------
+
+
+@mutant("last credential of an operator removed", access, "removes_access", seed=77)
+def _last_credential_of_an_operator_removed(original: Any) -> Any:
+    return lambda change: (
+        not isinstance(change, users.RemoveToken | users.SetPassword) and original(change)
+    )
+
+
+@mutant("password counts without TLS", User, "can_operate")
+def _password_counts_without_tls(original: Any) -> Any:
+    return lambda self, methods, login: original(self, (*methods, "password"), login)
+
+
+# -- changes (I37) ------------------------------------------------------------------------------
+
+
+@mutant("rejected change of users takes effect", Access, "change")
+def _rejected_change_of_users_takes_effect(original: Any) -> Any:
+    def change(self: Access, changes: list[users.Change], *arguments: Any) -> Any:
+        reply = original(self, changes, *arguments)
+        if isinstance(reply, AccessRefused):
+            original(self, changes[:1], *arguments)
+        return reply
+
+    return change
+
+
+# -- schedules ----------------------------------------------------------------------------------
+
+
+@mutant("tube defaults ignored by schedules", schedules, "with_defaults")
+def _tube_defaults_ignored_by_schedules(original: Any) -> Any:
+    return lambda queue, schedule: schedule

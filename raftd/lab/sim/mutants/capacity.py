@@ -1,0 +1,52 @@
+"""Bugs in the limits: growth beyond the allowances (I52), and queues that do not drain (I53)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftd.jobs.capacity import admission, upkeep, values
+from raftd.jobs.capacity.costs import Cost
+from raftd.jobs.capacity.space import Space
+from raftd.jobs.state import Queue
+from raftd.lab.sim.mutants.registry import mutant
+from raftd.schema.operations import Put
+
+# -- the bound (I52) ----------------------------------------------------------------------------
+
+
+@mutant("started work has no limit", Space, "max_stored_bytes")
+def _started_work_has_no_limit(original: Any) -> Any:
+    return property(lambda space: 1 << 60)
+
+
+@mutant("kept data is never evicted", upkeep, "_find_share")
+def _kept_data_is_never_evicted(original: Any) -> Any:
+    return lambda queue: 1 << 60
+
+
+@mutant("headers cost nothing", Cost, "add_put")
+def _headers_cost_nothing(original: Any) -> Any:
+    def add_put(cost: Cost, queue: Queue, put: Put, tubes: Any) -> None:
+        original(cost, queue, replace(put, headers=()), tubes)
+
+    return add_put
+
+
+# -- draining (I53) -----------------------------------------------------------------------------
+
+
+@mutant("follow-up treated as a producer", admission, "is_follow_up")
+def _follow_up_treated_as_a_producer(original: Any) -> Any:
+    return lambda *arguments: False
+
+
+@mutant("values count as part of the queue", values, "is_pinned")
+def _values_count_as_part_of_the_queue(original: Any) -> Any:
+    return lambda put, key: True
+
+
+@mutant("low memory never ends", upkeep, "SUFFICIENT_PERCENT")
+def _low_memory_never_ends(original: Any) -> Any:
+    return 0

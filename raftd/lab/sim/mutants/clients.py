@@ -1,0 +1,97 @@
+"""Mutants for client sessions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from raftd.client.core.requests import Requests
+from raftd.jobs import reservations
+from raftd.jobs.handlers import requests
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import ClientSession, Wait
+from raftd.jobs.sessions import clients
+from raftd.lab.sim.mutants.registry import mutant
+from raftd.schema import commands as c
+from raftd.wire.client import AttachedHello
+
+
+@mutant("replaced connection stays attached", clients, "attach")
+def _replaced_connection_stays_attached(original: Any) -> Any:
+    def attach(machine: StateMachine, gateway: Any, command: c.Attach) -> Any:
+        session = machine.clients.by_token.get(command.token)
+        old_connection = session.attached_to if session is not None else None
+        reply = original(machine, gateway, command)
+        if session is not None and old_connection is not None:
+            machine.gateways[old_connection[0]].attached[old_connection[1]] = session
+        return reply
+
+    return attach
+
+
+@mutant("request applied twice", requests, "apply_request")
+def _request_applied_twice(original: Any) -> Any:
+    def apply_request(machine: StateMachine, gateway: Any, command: c.SessionRequest) -> None:
+        session = gateway.attached.get(command.session)
+        if session is not None and command.id not in session.waits:
+            session.last_id = min(session.last_id, command.id - 1)
+        original(machine, gateway, command)
+
+    return apply_request
+
+
+@mutant("confirmed replies not deleted", ClientSession, "confirm")
+def _confirmed_replies_not_deleted(original: Any) -> Any:
+    return lambda self, answered, waiting: None
+
+
+@mutant("unconfirmed reply deleted", ClientSession, "confirm")
+def _unconfirmed_reply_deleted(original: Any) -> Any:
+    return lambda self, answered, waiting: original(self, answered + 1, waiting)
+
+
+@mutant("replies to waiting reserves deleted", ClientSession, "confirm")
+def _replies_to_waiting_reserves_deleted(original: Any) -> Any:
+    return lambda self, answered, waiting: original(self, answered, [])
+
+
+@mutant(
+    "job delivered to a detached session", reservations, "deliver_job", detected_by_simulator=False
+)
+def _job_delivered_to_a_detached_session(original: Any) -> Any:
+    def deliver_job(machine: StateMachine, tube: Any, wait: Wait, job: Any) -> None:
+        session = wait.session
+        before, session.attached_to = session.attached_to, session.attached_to or (0, 0)
+        original(machine, tube, wait, job)
+        session.attached_to = before
+
+    return deliver_job
+
+
+@mutant("new session mistaken for the old one", Requests, "_attached", detected_by_simulator=False)
+def _new_session_mistaken_for_the_old_one(original: Any) -> Any:
+    def attached(self: Requests, hello: AttachedHello, now_s: float) -> None:
+        # Recognize the session by its epoch instead of its number.
+        is_known = self._session and hello.epoch != 1
+        original(
+            self,
+            msgspec.structs.replace(hello, session=self._session) if is_known else hello,
+            now_s,
+        )
+
+    return attached
+
+
+@mutant("detached session ends immediately", clients, "suspend_detached")
+def _detached_session_ends_immediately(original: Any) -> Any:
+    def suspend_detached(machine: StateMachine) -> None:
+        for session in list(machine.clients.detaching.values()):
+            clients.end_session(machine, session)
+
+    return suspend_detached
+
+
+@mutant("credit of subscriptions ignored", Wait, "accepts_jobs")
+def _credit_of_subscriptions_ignored(original: Any) -> Any:
+    return property(lambda self: not self.is_suspended)

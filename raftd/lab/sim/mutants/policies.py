@@ -1,0 +1,242 @@
+"""Mutants for tube policies, schedules and dead letter replay."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from raftd.jobs import reservations
+from raftd.jobs.handlers import job_operations, schedules, transitions
+from raftd.jobs.model import JobEventKind, Tube
+from raftd.jobs.policies import enforcement, records, tube_expiry
+from raftd.jobs.policies.results import FinishedJobs
+from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
+from raftd.lab.sim.mutants.jobs import replace_transition
+from raftd.lab.sim.mutants.registry import mutant
+from raftd.schema import commands as c
+from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.operations import Replay
+from raftd.schema.policy import Policy
+
+
+@mutant("maximum number of attempts ignored", enforcement, "job_failed")
+def _maximum_number_of_attempts_ignored(original: Any) -> Any:
+    return lambda machine, job, delay_ms, event, session: enforcement.requeue(
+        machine, job, delay_ms, event, session
+    )
+
+
+@mutant("release counted as a failed attempt", enforcement, "requeue")
+def _release_counted_as_a_failed_attempt(original: Any) -> Any:
+    def requeue(machine: Any, job: Any, delay_ms: int, event: Any, session: Any) -> None:
+        if event is JobEventKind.RELEASED:
+            job.activity.releases -= 1
+        original(machine, job, delay_ms, event, session)
+
+    return requeue
+
+
+@mutant("attempts not reset by a kick", records, "job_kicked")
+def _attempts_not_reset_by_a_kick(original: Any) -> Any:
+    def job_kicked(machine: Any, job: Any) -> None:
+        record = machine.policies.policy_records.get(job.id)
+        ignored_attempts = record.ignored_attempts if record is not None else 0
+        original(machine, job)
+        if job.id in machine.policies.policy_records:
+            machine.policies.policy_records[job.id].ignored_attempts = ignored_attempts
+
+    return job_kicked
+
+
+@mutant("backoff of the next attempt used", Policy, "delay_ms", seed=8)
+def _backoff_of_the_next_attempt_used(original: Any) -> Any:
+    return lambda self, job, attempts: original(self, job, attempts + 1)
+
+
+@mutant(
+    "default backoff does not grow",
+    job_operations,
+    "DEFAULT_BACKOFF",
+    focus=Focus({"session put": 10, "session reserve": 250, "session finish": 250}),
+)
+def _default_backoff_does_not_grow(original: Any) -> Any:
+    return Policy(backoff_ms=original.backoff_ms)
+
+
+@mutant("rejected job retried", enforcement, "last_attempt_failed")
+def _rejected_job_retried(original: Any) -> Any:
+    def last_attempt_failed(machine: Any, job: Any, reason: str, *rest: Any) -> None:
+        if reason == "rejected":
+            enforcement.job_failed(machine, job, 0, *rest)
+        else:
+            original(machine, job, reason, *rest)
+
+    return last_attempt_failed
+
+
+@mutant("dead-lettered job counted in two tubes", records, "_update_counts")
+def _dead_lettered_job_counted_in_two_tubes(original: Any) -> Any:
+    return lambda tube, job, change, is_dead: original(tube, job, max(change, 0), is_dead)
+
+
+@mutant("number of dead jobs never decreases", records, "add_to_dead_count")
+def _number_of_dead_jobs_never_decreases(original: Any) -> Any:
+    return lambda machine, tube, change: original(machine, tube, max(change, 0))
+
+
+@mutant(
+    "size limit of dead letter tubes ignored",
+    enforcement,
+    "_make_dead_letter_room",
+    detected_by_simulator=False,
+)
+def _size_limit_of_dead_letter_tubes_ignored(original: Any) -> Any:
+    return lambda machine, tube, jobs: True
+
+
+@mutant("source tube of a dead letter lost", enforcement, "dead_letter_job")
+def _source_tube_of_a_dead_letter_lost(original: Any) -> Any:
+    def dead_letter_job(machine: Any, job: Any, reason: Any) -> None:
+        original(machine, job, reason)
+        machine.policies.policy_records[job.id].origin = job.tube.name
+
+    return dead_letter_job
+
+
+@mutant("time to live of reserved jobs ignored", enforcement, "ttl_expired", seed=2)
+def _time_to_live_of_reserved_jobs_ignored(original: Any) -> Any:
+    def ttl_expired(machine: Any, job: Any) -> None:
+        original(machine, job)
+        if job.id in machine.jobs and job.id in machine.policies.policy_records:
+            machine.policies.policy_records[job.id].has_expired = False
+
+    return ttl_expired
+
+
+@mutant("time to live restarted by a release", enforcement, "requeue")
+def _time_to_live_restarted_by_a_release(original: Any) -> Any:
+    def requeue(machine: Any, job: Any, *rest: Any) -> None:
+        records.cancel_expiry(machine, job)
+        records.start_ttl(machine, job)
+        original(machine, job, *rest)
+
+    return requeue
+
+
+@mutant("time to live of a job ignored", records, "find_ttl_ms")
+def _time_to_live_of_a_job_ignored(original: Any) -> Any:
+    return lambda machine, job: job.tube.policy.ttl_ms if job.tube.policy else 0
+
+
+@mutant("size limit ignored for copies", enforcement, "make_room_in_all", seed=8)
+def _size_limit_ignored_for_copies(original: Any) -> Any:
+    return lambda machine, growth: original(machine, dict(list(growth.items())[:1]))
+
+
+@mutant("full tube accepts one more job", enforcement, "_select_evicted", seed=15)
+def _full_tube_accepts_one_more_job(original: Any) -> Any:
+    return lambda machine, tube, jobs, size_bytes: original(machine, tube, jobs - 1, size_bytes)
+
+
+@mutant(
+    "newest job dropped from a full tube",
+    enforcement,
+    "_least_urgent_jobs",
+    focus=Focus(SESSION_WORK, policy="overflow"),
+)
+def _newest_job_dropped_from_a_full_tube(original: Any) -> Any:
+    return lambda machine, tube: iter(list(original(machine, tube))[::-1])
+
+
+@mutant("temporary tube expires while its session exists", Tube, "is_in_use")
+def _temporary_tube_expires_while_its_session_exists(original: Any) -> Any:
+    return property(lambda tube: bool(tube.watching or tube.reserved))
+
+
+@mutant("use of a tube does not postpone its expiration", tube_expiry, "renew")
+def _use_of_a_tube_does_not_postpone_its_expiration(original: Any) -> Any:
+    return lambda machine, tubes: original(
+        machine, [tube for tube in tubes if tube.lease and not tube.lease.timer_ms]
+    )
+
+
+@mutant("rate limit ignored", reservations, "consume_rate_token", seed=22)
+def _rate_limit_ignored(original: Any) -> Any:
+    return lambda machine, tube: None
+
+
+@mutant("concurrency limit ignored", Tube, "is_limited", seed=12)
+def _concurrency_limit_ignored(original: Any) -> Any:
+    return property(lambda tube: tube.limited_until_ms != 0)
+
+
+@mutant("version of a policy not checked", enforcement, "apply_changes")
+def _version_of_a_policy_not_checked(original: Any) -> Any:
+    return lambda machine, changes: original(
+        machine, [msgspec.structs.replace(change, version=None) for change in changes]
+    )
+
+
+@mutant(
+    "cycle of dead letter tubes accepted", enforcement, "forms_cycle", detected_by_simulator=False
+)
+def _cycle_of_dead_letter_tubes_accepted(original: Any) -> Any:
+    return lambda tube, find_policy: False
+
+
+@mutant("unique key of a removed job not freed", records, "job_removed", seed=8)
+def _unique_key_of_a_removed_job_not_freed(original: Any) -> Any:
+    def job_removed(machine: Any, job: Any) -> None:
+        record = machine.policies.policy_records[job.id]
+        key = (job.tube.name, record.unique)
+        is_unique = key in machine.policies.unique
+        original(machine, job)
+        if is_unique:
+            machine.policies.unique[key] = job
+            machine.policies.policy_records[job.id] = record
+            record.unique = key[1]
+
+    return job_removed
+
+
+@mutant("unique key freed by any reservation", records, "job_reserved")
+def _unique_key_freed_by_any_reservation(original: Any) -> Any:
+    return lambda machine, job: records.free_unique_key(machine, job)
+
+
+@mutant(
+    "result of a finished job never expires",
+    FinishedJobs,
+    "find",
+    focus=Focus(SESSION_WORK, {"level": VERSION_0_3_LEVEL}, "retain_ms"),
+)
+def _result_of_a_finished_job_never_expires(original: Any) -> Any:
+    return lambda self, id, now_ms: self.jobs.get(id)
+
+
+@mutant("id limit of a replay ignored", transitions, "TRANSITIONS")
+def _id_limit_of_a_replay_ignored(original: Any) -> Any:
+    def step(original: Any, queue: Any, session: Any, operation: Replay) -> Any:
+        which = msgspec.structs.replace(operation.which, up_to=0)
+        return original(queue, session, msgspec.structs.replace(operation, which=which))
+
+    return replace_transition(original, step, Replay)
+
+
+@mutant("moved dead letter still counted as dead", records, "clear_dead_state")
+def _moved_dead_letter_still_counted_as_dead(original: Any) -> Any:
+    return lambda machine, job: None
+
+
+@mutant("occurrence put by each leader", schedules, "tick", detected_by_simulator=False)
+def _occurrence_put_by_each_leader(original: Any) -> Any:
+    def tick(machine: Any, command: c.Tick) -> None:
+        schedule = machine.schedules.by_name.get(command.name)
+        if schedule is not None and not schedule.is_paused and command.due_ms and command.next_ms:
+            machine.schedules.drop(schedule)
+            schedule.next_ms = command.due_ms
+            machine.schedules.add(schedule)
+        original(machine, command)
+
+    return tick

@@ -1,0 +1,134 @@
+"""Mutants for `raftd.storage` and the simulated disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from raftd.errors import CorruptionError
+from raftd.lab.sim.environment.disk import MemoryFile, MemoryFileSystem
+from raftd.lab.sim.mutants.registry import mutant
+from raftd.raft.messages import Snapshot
+from raftd.raft.ready import HardState, Persist
+from raftd.storage.incoming import IncomingSnapshot
+from raftd.storage.log import SegmentedLog, Tail
+from raftd.storage.records import Damage, Scan
+from raftd.storage.snapshots import Snapshots, snapshot_path
+from raftd.storage.store import Store
+from raftd.storage.vote import Identity, VoteFile
+
+
+@mutant("ack before fsync", Store, "_enqueue")
+def _ack_before_fsync(original: Any) -> Any:
+    def enqueue(self: Store, done: Callable[[], None]) -> None:
+        original(self, lambda: None)
+        done()
+
+    return enqueue
+
+
+@mutant("vote not persisted", Store, "persist")
+def _vote_not_persisted(original: Any) -> Any:
+    def persist(self: Store, persist: Persist, done: Any) -> None:
+        state = persist.hard_state
+        if state is not None:
+            persist = msgspec.structs.replace(
+                persist, hard_state=HardState(state.term, 0, state.uncertain)
+            )
+        original(self, persist, done)
+
+    return persist
+
+
+@mutant("term and vote written separately", Store, "_change")
+def _term_and_vote_written_separately(original: Any) -> Any:
+    def change(self: Store, **changes: Any) -> None:
+        if changes.get("voted_for"):
+            vote = changes.pop("voted_for")
+            original(self, voted_for=0, **changes)
+            if self.identity.term == changes.get("term"):
+                self._clock.callLater(
+                    0.05, lambda: self.update_identity(lambda: None, voted_for=vote)
+                )
+            return
+        original(self, **changes)
+
+    return change
+
+
+@mutant("missing directory fsync", MemoryFileSystem, "sync_directory")
+def _missing_directory_fsync(original: Any) -> Any:
+    return lambda self, path: None if path.endswith("/log") else original(self, path)
+
+
+@mutant("fsync error ignored", MemoryFile, "sync", seed=4)
+def _fsync_error_ignored(original: Any) -> Any:
+    def sync(self: MemoryFile) -> None:
+        try:
+            original(self)
+        except OSError:
+            pass
+
+    return sync
+
+
+@mutant("truncate on any CRC error", SegmentedLog, "_tail", seed=1504)
+def _truncate_on_any_crc_error(original: Any) -> Any:
+    def tail(self: SegmentedLog, name: str, size_bytes: int, scan: Scan, is_last: bool) -> Tail:
+        try:
+            found: Tail = original(self, name, size_bytes, scan, is_last)
+            return found._replace(damage=Damage.TORN)
+        except CorruptionError:
+            return Tail(name, scan.end, size_bytes - scan.end, Damage.TORN, scan.reason)
+
+    return tail
+
+
+@mutant("one vote slot", VoteFile, "write", seed=14)
+def _one_vote_slot(original: Any) -> Any:
+    def write(self: VoteFile, identity: Identity) -> None:
+        paths, self._paths = self._paths, self._paths[:1]
+        try:
+            original(self, identity)
+        finally:
+            self._paths = paths
+
+    return write
+
+
+@mutant("newest segment not recorded", VoteFile, "write", seed=44)
+def _newest_segment_not_recorded(original: Any) -> Any:
+    return lambda self, identity: original(self, msgspec.structs.replace(identity, segment=0))
+
+
+@mutant("uncertain log tail not persisted", VoteFile, "write", seed=45)
+def _uncertain_tail_not_persisted(original: Any) -> Any:
+    return lambda self, identity: original(self, msgspec.structs.replace(identity, uncertain=False))
+
+
+@mutant("log purged before the snapshot is durable", Snapshots, "take")
+def _purged_too_early(original: Any) -> Any:
+    def take(self: Snapshots, meta: Any, pieces: Any, max_bytes: int, done: Any) -> None:
+        queued = Snapshot(meta.index, meta.term, 1, 0)
+        if self.newest is None:
+            original(self, meta, pieces, max_bytes, done)
+        else:
+            Snapshots.add(self, queued, meta)
+            done(queued, "")
+
+    return take
+
+
+@mutant(
+    "received snapshot without a directory fsync",
+    IncomingSnapshot,
+    "rename",
+    detected_by_simulator=False,
+)
+def _renamed_without_fsync(original: Any) -> Any:
+    def rename(self: IncomingSnapshot, snapshot: Snapshot) -> None:
+        self._fs.rename(self._path, snapshot_path(self._directory, snapshot))
+
+    return rename

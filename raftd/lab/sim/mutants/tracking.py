@@ -1,0 +1,86 @@
+"""Mutants for time limits, cancellations, headers, failures, waits and searches."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.jobs import placement
+from raftd.jobs.containers.timers import Kind
+from raftd.jobs.handlers import transitions
+from raftd.jobs.model import Job, JobEventKind, Wait
+from raftd.jobs.policies import enforcement, records
+from raftd.jobs.state import Queue
+from raftd.jobs.tracking import attempts, search
+from raftd.jobs.tracking.endings import Endings
+from raftd.lab.sim.mutants.jobs import replace_transition
+from raftd.lab.sim.mutants.registry import mutant
+from raftd.node.monitoring.job_events import JobEventBuffer
+from raftd.schema import operations as o
+
+
+@mutant("touch restarts the time limit", transitions, "TRANSITIONS")
+def _touch_restarts_the_time_limit(original: Any) -> Any:
+    def touch(original: Any, queue: Queue, session: Any, operation: o.Touch) -> Any:
+        for id, _ in operation.jobs:
+            attempt = queue.tracking.attempts.get(id)
+            if attempt is not None and attempt.limit_ms:
+                queue.timers.remove((attempt.limit_ms, Kind.TIME_LIMIT, id))
+                attempt.limit_ms = 0
+                attempts.start_time_limit(queue, queue.jobs[id])
+        return original(queue, session, operation)
+
+    return replace_transition(original, touch, o.Touch)
+
+
+@mutant("time limit includes prefetching", Wait, "starts_next_job")
+def _time_limit_includes_prefetching(original: Any) -> Any:
+    return property(lambda self: True)
+
+
+@mutant("stop notice not sent", attempts, "notify_worker")
+def _stop_notice_not_sent(original: Any) -> Any:
+    return lambda queue, job, reason: None
+
+
+@mutant("cancellation lost with its worker", enforcement, "remove_if_cancelled")
+def _cancellation_lost_with_its_worker(original: Any) -> Any:
+    def remove_if_cancelled(queue: Queue, job: Job, event: JobEventKind, session: Any) -> Any:
+        if session is None:
+            queue.tracking.cancelled.discard(job.id)
+        return original(queue, job, event, session)
+
+    return remove_if_cancelled
+
+
+@mutant("dead letter loses its headers", records, "move_job")
+def _dead_letter_loses_its_headers(original: Any) -> Any:
+    def move_job(queue: Queue, job: Job, target: Any) -> None:
+        queue.tracking.remove_details(job.id)
+        original(queue, job, target)
+
+    return move_job
+
+
+@mutant("headers not stored", placement, "to_details")
+def _headers_not_stored(original: Any) -> Any:
+    return lambda put: original(put) if put.time_limit_ms else None
+
+
+@mutant("failed attempts not recorded", attempts, "record_failure")
+def _failed_attempts_not_recorded(original: Any) -> Any:
+    return lambda queue, job, worker, error, traceback="": None
+
+
+@mutant("ending of a job not found", Endings, "find")
+def _ending_of_a_job_not_found(original: Any) -> Any:
+    return lambda self, id: None
+
+
+@mutant("wait misses an event", JobEventBuffer, "job_ids")
+def _wait_misses_an_event(original: Any) -> Any:
+    return lambda self, begin, end: original(self, begin + 1, end)
+
+
+@mutant("search is case-sensitive", search, "body_contains")
+def _search_is_case_sensitive(original: Any) -> Any:
+    return lambda body, text: text.encode() in body

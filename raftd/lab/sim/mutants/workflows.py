@@ -1,0 +1,118 @@
+"""Mutants for groups, parent jobs, replacing, and finishing with successors."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftd.jobs import reservations
+from raftd.jobs.handlers import parents, puts, transitions
+from raftd.jobs.model import Job
+from raftd.jobs.state import Queue
+from raftd.jobs.workflows import dependencies, groups
+from raftd.jobs.workflows.tables import GroupRules, TubeGroups
+from raftd.lab.sim.mutants.focus import Focus
+from raftd.lab.sim.mutants.jobs import replace_transition
+from raftd.lab.sim.mutants.registry import mutant
+from raftd.schema import operations as o
+
+_WORKFLOWS = Focus({"session workflow": 300, "session reserve": 150, "session finish": 100})
+_IMPORTS = Focus({"session import": 100, **_WORKFLOWS.events})
+
+
+@mutant("jobs without a group go first", TubeGroups, "select_next")
+def _jobs_without_a_group_go_first(original: Any) -> Any:
+    return lambda self, ungrouped: ungrouped or original(self, None)
+
+
+@mutant("group limit ignored", GroupRules, "from_policy", focus=_WORKFLOWS)
+def _group_limit_ignored(original: Any) -> Any:
+    return classmethod(lambda cls, policy: replace(original.__func__(cls, policy), concurrency=0))
+
+
+@mutant("retry goes to the end of its group", groups, "reservation_ended")
+def _retry_goes_to_the_end_of_its_group(original: Any) -> Any:
+    def reservation_ended(queue: Queue, job: Job) -> None:
+        original(queue, job)
+        groups.job_stopped(queue, job)
+
+    return reservation_ended
+
+
+@mutant("buried job keeps its place in its group", groups, "job_stopped", focus=_WORKFLOWS)
+def _buried_job_keeps_its_place_in_its_group(original: Any) -> Any:
+    return lambda queue, job: None
+
+
+@mutant("job put as buried does not hold its group", groups, "job_put_buried", focus=_IMPORTS)
+def _job_put_as_buried_does_not_hold_its_group(original: Any) -> Any:
+    return lambda queue, job: None
+
+
+@mutant("job put as buried is ready", puts, "_insert_jobs", focus=_IMPORTS)
+def _job_put_as_buried_is_ready(original: Any) -> Any:
+    return lambda queue, session, tube, put: original(
+        queue, session, tube, replace(put, is_buried=False)
+    )
+
+
+@mutant("job put back at the end of its group", groups, "rejoin", seed=81)
+def _job_put_back_at_the_end_of_its_group(original: Any) -> Any:
+    return groups.join
+
+
+@mutant("groups keep their earlier policy", groups, "policy_changed")
+def _groups_keep_their_earlier_policy(original: Any) -> Any:
+    return lambda queue, tube: None
+
+
+@mutant("unblocked job not dispatched", reservations, "dispatch_unblocked", focus=_WORKFLOWS)
+def _unblocked_job_not_dispatched(original: Any) -> Any:
+    return lambda queue: None
+
+
+@mutant("parent counts only finished children", dependencies, "job_ended")
+def _parent_counts_only_finished_children(original: Any) -> Any:
+    return lambda queue, job, outcome: original(queue, job, outcome) if outcome == "done" else None
+
+
+@mutant("parent does not wait for its children", dependencies, "add_child")
+def _parent_does_not_wait_for_its_children(original: Any) -> Any:
+    return lambda queue, job, parent_id: None
+
+
+@mutant("children outlive a cancelled parent", parents, "_cancel_next_child")
+def _children_outlive_a_cancelled_parent(original: Any) -> Any:
+    return dependencies.drop_parent
+
+
+@mutant("children of an expired parent rejected", parents, "is_abandoned", focus=_WORKFLOWS)
+def _children_of_an_expired_parent_rejected(original: Any) -> Any:
+    return lambda queue, id: False
+
+
+@mutant("waiting job treated as delayed", Job, "is_waiting")
+def _waiting_job_treated_as_delayed(original: Any) -> Any:
+    return property(lambda self: False)
+
+
+@mutant("maximum delay of a replaced job restarts", puts, "_limit_delay", seed=43)
+def _maximum_delay_of_a_replaced_job_restarts(original: Any) -> Any:
+    return lambda new, unique, age_ms: original(new, unique, 0)
+
+
+@mutant("stale job retried before its replacement", dependencies, "is_superseded", seed=83)
+def _stale_job_retried_before_its_replacement(original: Any) -> Any:
+    return lambda queue, job: False
+
+
+@mutant("successors put after a lost reservation", transitions, "TRANSITIONS")
+def _successors_put_after_a_lost_reservation(original: Any) -> Any:
+    def delete_and_put(original: Any, queue: Queue, session: Any, step: o.DeleteAndPut) -> Any:
+        last_id, reply = queue.last_id, original(queue, session, step)
+        if queue.last_id == last_id:
+            puts.put_jobs(queue, session, step.puts[0])
+        return reply
+
+    return replace_transition(original, delete_and_put, o.DeleteAndPut)

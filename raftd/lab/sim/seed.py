@@ -1,0 +1,117 @@
+"""Run one seed: a simulated cluster with production code, faults and clients.
+
+For twenty simulated seconds, the seed's plan injects faults and sends requests, and invariants are
+checked after every step. The faults then stop, and the cluster must recover
+(`checks/convergence.py`).
+"""
+
+from __future__ import annotations
+
+from traceback import format_exception
+
+import msgspec
+
+from raftd.lab.sim.auto_membership.run import run_with_slots
+from raftd.lab.sim.auto_membership.world import SlotWorld
+from raftd.lab.sim.checks import Violation
+from raftd.lab.sim.checks.convergence import ConvergenceCheck
+from raftd.lab.sim.environment.scheduler import US_PER_MS
+from raftd.lab.sim.faults import inject
+from raftd.lab.sim.plan import FAULT_MS, Event, SimOptions
+from raftd.lab.sim.simulation import Simulation
+
+
+class SeedOutcome(msgspec.Struct):
+    """The result of running a seed. `violation` is empty if all checks passed.
+
+    `unknown` is the number of unanswered calls. If it exceeds 20% of all calls, the history check
+    is inconclusive, but the other checks are still valid.
+    """
+
+    seed: int
+    violation: str = ""
+    trace_hash: str = ""
+    simulated_ms: int = 0
+    steps: int = 0
+    operations: int = 0
+    unknown: int = 0
+    elections: int = 0
+    entries: int = 0
+    faults: dict[str, int] = {}
+
+
+class SeedRun:
+    """A simulation and its plan. If `keep_trace` is set, `trace` has one line per event."""
+
+    def __init__(self, options: SimOptions, events: list[Event], keep_trace: bool = False) -> None:
+        self._simulation: Simulation | SlotWorld = (
+            SlotWorld(options, keep_trace) if options.has_slots else Simulation(options, keep_trace)
+        )
+        self._options = options
+        self._events = events
+
+    @property
+    def trace(self) -> list[str]:
+        return self._simulation.trace
+
+    def run(self) -> SeedOutcome:
+        """Run the simulation. Return its outcome, even after an error."""
+        simulation, violation = self._simulation, ""
+        try:
+            if isinstance(simulation, SlotWorld):
+                run_with_slots(simulation, self._events)
+            else:
+                _run(simulation, self._events)
+        except Violation as error:
+            violation = str(error)
+        except Exception as error:  # a bug in the simulator or an unexpected exception
+            violation = f"bug: {error!r}"
+            simulation.trace += format_exception(error)
+        if violation:
+            simulation.note(f"VIOLATION {violation}")
+        totals = simulation.totals
+        return SeedOutcome(
+            self._options.seed,
+            violation,
+            simulation.trace_hash(),
+            simulation.scheduler.now_us // US_PER_MS,
+            simulation.scheduler.steps,
+            totals.operations,
+            totals.unknown,
+            simulation.elections,
+            totals.entries,
+            dict(sorted(simulation.counts.items())),
+        )
+
+
+def _run(simulation: Simulation, events: list[Event]) -> None:
+    for node in simulation.nodes:
+        simulation.start(node)
+    for event in events:
+        simulation.scheduler.after(event.at_ms * US_PER_MS, _run_event, simulation, event)
+    simulation.run_for(FAULT_MS)
+    check = ConvergenceCheck(simulation)
+    check.heal()
+    check.converge()
+    check.check_final_state()
+
+
+def _run_event(simulation: Simulation, event: Event) -> None:
+    clients = simulation.clients
+    if event.kind == "client read at once":
+        for client in clients:  # all clients at the same time
+            client.do("read", (event.numbers[0], event.numbers[1], 0, event.numbers[3]))
+    elif event.kind.startswith("client "):
+        clients = [client for client in clients if client is not simulation.administrator]
+        clients[event.numbers[0] % len(clients)].do(
+            event.kind.removeprefix("client "), event.numbers
+        )
+    elif event.kind.startswith("session "):
+        sessions = simulation.sessions
+        sessions[event.numbers[0] % len(sessions)].do(
+            event.kind.removeprefix("session "), event.numbers
+        )
+    elif event.kind == "change users":
+        simulation.administrator.change_users(event.numbers)
+    elif not simulation.healed:
+        inject(simulation, event)
