@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -131,7 +132,8 @@ def test_bench_alternates_between_two_servers(tmp_path):
         cwd=tmp_path,
     )
     assert result.returncode == 0, result.stderr
-    rounds = [line.split()[:8] for line in result.stdout.splitlines() if " round " in line]
+    lines = result.stdout.splitlines()
+    rounds = [line.split()[:8] for line in lines if re.search(r" round \d", line)]
     servers = ["raftd,", "beanstalkd"]
     workloads = ("put,", "cycle,")
     expected = [
