@@ -1,6 +1,6 @@
 """Replies to commands. Most correspond to a beanstalkd reply of the same name.
 
-Tags 40 to 52 and 57 to 59 are reserved for `wire/client.py`.
+Tags 40 to 52 and 57 to 59 are reserved for `wire/client/`.
 """
 
 from __future__ import annotations

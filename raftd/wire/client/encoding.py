@@ -1,0 +1,264 @@
+"""The lists of all requests and replies, and their encoding and decoding."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TypeVar
+
+import msgspec
+
+from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
+from raftd.schema.replies import AccessChanged, AccessRefused, OperationReply, TakenOver
+from raftd.wire.client.backups import (
+    BackupJobRequest,
+    BackupReply,
+    BackupRequest,
+    Chunk,
+    ChunkRequest,
+)
+from raftd.wire.client.base import BaseMessage, Done, Failed, is_authorization_failure
+from raftd.wire.client.jobs import (
+    ChildResults,
+    ChildResultsRequest,
+    Counted,
+    CountRequest,
+    FindRequest,
+    History,
+    HistoryRequest,
+    JobFound,
+    JobRequest,
+    JobsFound,
+    NextRequest,
+    ResultFound,
+    ResultRequest,
+    UniqueRequest,
+    Waited,
+    WaitRequest,
+)
+from raftd.wire.client.members import (
+    AddMemberRequest,
+    Members,
+    MembersRequest,
+    PromoteMemberRequest,
+    RemoveMemberRequest,
+    TransferRequest,
+)
+from raftd.wire.client.schedules import SchedulesFound, SchedulesRequest
+from raftd.wire.client.session import (
+    AttachedHello,
+    ClientHello,
+    NodeHello,
+    OperationRequest,
+    PingRequest,
+    SessionHello,
+)
+from raftd.wire.client.status import (
+    ScrubRequest,
+    ScrubStatus,
+    SnapshotFailures,
+    SnapshotsRequest,
+    Status,
+    StatusRequest,
+)
+from raftd.wire.client.tubes import (
+    ErrorsFound,
+    ErrorsRequest,
+    FiguresFound,
+    FiguresRequest,
+    GroupsFound,
+    GroupsRequest,
+    PoliciesFound,
+    PoliciesRequest,
+    TubeRequest,
+    TubesFound,
+    TubesRequest,
+)
+from raftd.wire.client.users import (
+    AuditFound,
+    AuditRequest,
+    ChangeAccessRequest,
+    UsersFound,
+    UsersRequest,
+    WhoAmIRequest,
+)
+from raftd.wire.frames import decode_body, frame
+from raftd.wire.legacy import LegacyRequest
+from raftd.wire.tolerant import drop_unknown_fields
+
+_MAGIC = b"raftd-client"
+VERSION = 1
+_Hello = TypeVar("_Hello", "NodeHello", "AttachedHello")
+Read = (
+    SchedulesRequest
+    | CountRequest
+    | ResultRequest
+    | JobRequest
+    | BackupJobRequest
+    | UniqueRequest
+    | GroupsRequest
+    | FiguresRequest
+    | ErrorsRequest
+    | ChildResultsRequest
+    | NextRequest
+    | TubesRequest
+    | TubeRequest
+    | HistoryRequest
+    | PoliciesRequest
+    | UsersRequest
+    | AuditRequest
+    | WhoAmIRequest
+)
+Request = (
+    OperationRequest
+    | PingRequest
+    | Read
+    | WaitRequest
+    | FindRequest
+    | StatusRequest
+    | SnapshotsRequest
+    | TransferRequest
+    | MembersRequest
+    | AddMemberRequest
+    | PromoteMemberRequest
+    | RemoveMemberRequest
+    | BackupRequest
+    | ChunkRequest
+    | ScrubRequest
+    | ChangeAccessRequest
+)
+NodeReply = (
+    AccessChanged
+    | AccessRefused
+    | UsersFound
+    | AuditFound
+    | SchedulesFound
+    | Counted
+    | ResultFound
+    | PoliciesFound
+    | Status
+    | SnapshotFailures
+    | Failed
+    | Done
+    | Members
+    | BackupReply
+    | Chunk
+    | ScrubStatus
+    | JobFound
+    | JobsFound
+    | Waited
+    | ChildResults
+    | GroupsFound
+    | FiguresFound
+    | ErrorsFound
+    | TubesFound
+    | History
+)
+
+
+class Answer(BaseMessage, frozen=True):
+    """A reply. `index` is the log index at which the request was applied.
+
+    For a `Status`, it is the last log index that the node has applied.
+    """
+
+    id: int
+    index: int
+    reply: OperationReply | TakenOver | NodeReply
+
+
+class Unknown(msgspec.Struct, frozen=True):
+    """A request that the node does not support. `text` is the reason."""
+
+    id: int
+    text: str
+
+
+_encoder = msgspec.msgpack.Encoder()
+_request_decoder: msgspec.msgpack.Decoder[Request | LegacyRequest] = msgspec.msgpack.Decoder(
+    Request | LegacyRequest
+)
+_answer_decoder = msgspec.msgpack.Decoder(Answer)
+
+
+def encode_hello(hello: ClientHello | SessionHello | NodeHello | AttachedHello) -> bytes:
+    return frame(_MAGIC + bytes([VERSION]) + _encoder.encode(hello))
+
+
+def decode_client_hello(body: bytes) -> ClientHello | SessionHello:
+    """Decode a client's hello. Raises FrameError."""
+    data = _remove_magic(body)
+    is_short = len(decode_body(data, list)) <= len(ClientHello.__struct_fields__)
+    return decode_body(data, ClientHello) if is_short else decode_body(data, SessionHello)
+
+
+def _decode_hello_reply(kind: type[_Hello], body: bytes) -> _Hello:
+    """Decode the reply to a hello.
+
+    Raises HelloRefused if the node refuses the client, UnknownUser if authentication failed, and
+    FrameError if the reply is invalid.
+    """
+    if body.startswith(_MAGIC):
+        return decode_body(_remove_magic(body), kind)
+    reply = decode_response(body).reply
+    if not isinstance(reply, Failed):
+        raise FrameError(f"invalid reply to the hello message: {type(reply).__name__}")
+    raise UnknownUser(reply.text) if is_authorization_failure(reply) else HelloRefused(reply.text)
+
+
+def decode_attached_hello(body: bytes) -> AttachedHello:
+    return _decode_hello_reply(AttachedHello, body)
+
+
+def decode_node_hello(body: bytes) -> NodeHello:
+    return _decode_hello_reply(NodeHello, body)
+
+
+def encode_request(request: Request | LegacyRequest) -> bytes:
+    return frame(_encoder.encode(request))
+
+
+def decode_request(body: bytes) -> Request | LegacyRequest | Unknown:
+    """Decode a request. Raises FrameError if the request id cannot be read."""
+    try:
+        return _request_decoder.decode(body)
+    except UNDECODABLE as error:
+        return _decode_unknown(body, error)
+
+
+def _decode_unknown(body: bytes, error: Exception) -> Unknown:
+    """Return an `Unknown` for a request that cannot be decoded. Raises FrameError."""
+    match decode_body(body, list):
+        case [int(OperationRequest.__struct_config__.tag), int(id), _, _, [operation, *_], *_]:
+            subject = f"operation {operation!r:.20}"
+        case [int(tag), int(id), *_]:
+            subject = f"request {tag}"
+        case _:
+            raise FrameError(f"invalid frame: {error}") from None
+    return Unknown(id, f"unsupported {subject} or invalid fields: {error!s:.200}")
+
+
+def encode_response(answer: Answer) -> bytes:
+    return frame(_encoder.encode(answer))
+
+
+def decode_response(body: bytes) -> Answer:
+    """Decode a reply, ignoring unknown fields at any depth. Raises FrameError."""
+    try:
+        return _answer_decoder.decode(body)
+    except UNDECODABLE:
+        known = drop_unknown_fields(decode_body(body, list), _answer_type())
+        return decode_body(_encoder.encode(known), Answer)
+
+
+@cache
+def _answer_type() -> msgspec.inspect.Type:
+    return msgspec.inspect.type_info(Answer)
+
+
+def _remove_magic(body: bytes) -> bytes:
+    if not body.startswith(_MAGIC) or len(body) <= len(_MAGIC):
+        raise FrameError("invalid client handshake")
+    version = body[len(_MAGIC)]
+    if version != VERSION:
+        raise FrameError(f"unsupported client protocol version {version} (expected {VERSION})")
+    return body[len(_MAGIC) + 1 :]

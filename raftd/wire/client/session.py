@@ -1,0 +1,84 @@
+"""The messages of a session: hellos, operations and pings."""
+
+from __future__ import annotations
+
+from raftd.schema.operations import Operation
+from raftd.wire.client.base import BaseMessage, BaseRequest
+
+#: The feature level assumed if a hello omits it.
+_UNSTATED_LEVEL = 6
+
+
+class ClientHello(BaseMessage, frozen=True):
+    """Hello from a client without a session or credentials.
+
+    If `cluster` is empty, the client accepts any cluster name.
+    """
+
+    cluster: str = ""
+
+
+class SessionHello(BaseMessage, frozen=True):
+    """Hello from a client with a session or credentials.
+
+    `session_token` consists of 16 random bytes. The session is resumed, or created if it does
+    not exist. If the token is empty, the connection has no session. `name` describes
+    the client, and `level` is the newest feature level that it supports.
+
+    The credentials are a `user_token`, or `user` and `password` (only with TLS). If they are empty,
+    the client certificate identifies the user.
+
+    `silence_ms` is how long the client may neither send nor read before the node disconnects it.
+    0 selects the node's default.
+    """
+
+    cluster: str
+    session_token: bytes
+    name: str = ""
+    user_token: str = ""
+    user: str = ""
+    password: str = ""
+    level: int = _UNSTATED_LEVEL
+    silence_ms: int = 0
+
+
+class AttachedHello(BaseMessage, frozen=True):
+    """Reply to a `SessionHello` after the connection was attached to the session.
+
+    `session` is the session number, which changes if the session ended and was recreated. `epoch`
+    counts the session's connections. Requests up to `last_id` have been applied. The node closes a
+    connection that sends no data for `silence_ms`. `level` is the newest feature level that the
+    node supports. Sizes are in bytes, times in milliseconds.
+    """
+
+    cluster: str
+    node: int
+    max_job_size: int
+    session: int
+    epoch: int
+    last_id: int
+    session_timeout_ms: int
+    silence_ms: int
+    level: int = _UNSTATED_LEVEL
+
+
+class NodeHello(BaseMessage, frozen=True):
+    cluster: str
+    node: int
+    max_job_size: int
+
+
+class OperationRequest(BaseRequest, frozen=True, tag=20, gc=False):
+    """An operation in the session. Request ids increase within a session.
+
+    The client has received the replies to all requests before `answered`, except the requests in
+    `waiting`. Unknown fields come from newer clients and are ignored.
+    """
+
+    answered: int
+    waiting: list[int]
+    what: Operation
+
+
+class PingRequest(BaseRequest, frozen=True, tag=21):
+    """Keep the session active. Clients with a session must send data every few seconds."""

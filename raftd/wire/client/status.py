@@ -1,0 +1,131 @@
+"""Messages that report a node's status, and the progress of its scrub."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from raftd.schema.levels import Since
+from raftd.wire.client.base import BaseMessage, BaseRequest
+
+
+class StatusRequest(BaseRequest, frozen=True, tag=7):
+    """Request the node's status. The node replies immediately, even without a quorum."""
+
+
+class Status(BaseMessage, frozen=True, tag=40):
+    """A node's status and its view of the cluster. Sizes are in bytes, times in milliseconds.
+
+    `leader` is 0 if it is unknown. `match` is reported only by a leader: the match index of each
+    other member. `snapshot_index` is 0 if there is no snapshot. `gateways` lists (node,
+    incarnation, whether it is open, clients). `jobs` counts ready, reserved, delayed and buried
+    jobs.
+
+    `longest_pause_ms` is the longest event loop stall since startup, excluding snapshot forks.
+    `longest_work_ms` is the most CPU time spent in one stall. Both are 0 if `twistd --reactor`
+    selects another reactor.
+
+    `clock_ahead_ms` is the difference between this node's wall clock and the leader's, or None if
+    it is unknown. `is_insecure` means that the node accepts unencrypted connections in addition to
+    TLS, accepts connections from other machines without TLS, or uses TLS but has no users and does
+    not require client certificates. Nodes at feature level 1 do not report `clock_ahead_ms` and
+    `is_insecure`.
+    """
+
+    node: int
+    role: str
+    term: int
+    leader: int
+    commit_index: int
+    applied_index: int
+    nodes: int
+    cluster_id: bytes
+    cluster: str
+    pid: int
+    version: str
+    feature_level: int
+    last_index: int
+    match: dict[int, int]
+    log_bytes: int
+    log_first_index: int
+    snapshot_index: int
+    snapshot_bytes: int
+    free_bytes: int
+    is_low_on_disk: bool
+    space_is_scarce: bool
+    is_draining: bool
+    gateways: list[tuple[int, int, bool, int]]
+    jobs: tuple[int, int, int, int]
+    longest_pause_ms: float
+    longest_work_ms: float
+    clock_ahead_ms: int | None = None
+    is_insecure: bool = False
+
+
+class SnapshotsRequest(BaseRequest, frozen=True, tag=35):
+    """Request the node's snapshot failures. The node replies immediately.
+
+    Nodes that do not support this request reply with `Failed`.
+    """
+
+
+class SnapshotFailures(BaseMessage, frozen=True, tag=59):
+    """Number of snapshots that this process failed to write, peer problems, and memory use.
+
+    `failing_ms` is the time since the first failure after the last success, or 0. A node with no
+    known leader lists its peer connection errors, such as refused connections, in `peer_problems`.
+
+    `memory_bytes` is the estimated size of the queue and `max_memory_bytes` the node's limit; older
+    nodes report neither. `is_memory_low` means that puts are rejected for lack of memory.
+    `longest_fork_pause_ms` is the longest event loop stall that included the fork for a snapshot.
+    `blocked_jobs` counts the jobs that their groups withhold, which `Status.jobs` omits.
+
+    `kept_bytes` is the part of `memory_bytes` that can be evicted. This node applies the memory
+    limit of `limit_node`, `limit_bytes`. `is_allowance_used_up` means that even the requests of
+    running tasks are rejected. `is_disk_full` means that the node stores no entries.
+    """
+
+    count: int
+    failing_ms: int
+    peer_problems: dict[int, str] = msgspec.field(default_factory=dict)
+    memory_bytes: Annotated[int | None, Since(8)] = None
+    max_memory_bytes: Annotated[int | None, Since(8)] = None
+    is_memory_low: Annotated[bool, Since(8)] = False
+    longest_fork_pause_ms: Annotated[float, Since(8)] = 0.0
+    blocked_jobs: Annotated[int, Since(8)] = 0
+    kept_bytes: Annotated[int, Since(9)] = 0
+    limit_node: Annotated[int, Since(9)] = 0
+    limit_bytes: Annotated[int, Since(9)] = 0
+    is_allowance_used_up: Annotated[bool, Since(9)] = False
+    is_disk_full: Annotated[bool, Since(9)] = False
+
+
+class ScrubRequest(BaseRequest, frozen=True, tag=41):
+    """Request the progress of the node's check of its body files. The reply is a `ScrubStatus`.
+
+    With `should_start`, the node first starts a pass at full speed, unless one is running.
+    """
+
+    since = 9
+
+    should_start: bool = False
+
+
+class ScrubStatus(BaseMessage, frozen=True, tag=66):
+    """The node's current or last pass over its body files, and the repair that follows it.
+
+    `unrepaired_files` are the `damaged_files` that still hold jobs. `lost_jobs` counts the jobs
+    without an intact copy on a connected member, and `lost_ids` lists up to 10,000 of them.
+    """
+
+    since = 9
+
+    is_running: bool
+    read_bytes: int
+    total_bytes: int
+    damaged_files: int
+    repaired_jobs: int
+    unrepaired_files: int
+    lost_jobs: int
+    lost_ids: list[int]
