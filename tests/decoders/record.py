@@ -20,7 +20,7 @@ from twisted.internet.threads import blockingCallFromThread
 
 from raftd.client import Successor
 from raftd.client.blocking import Client
-from raftd.client.core.core import Core
+from raftd.client.core.session import Core
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.write import dump
 from raftd.lab.chaos.proxy import ProxyLink

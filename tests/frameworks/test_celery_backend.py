@@ -18,7 +18,7 @@ from raftd.client import Client, Refused, ResultGone  # noqa: E402
 from raftd.client.brokers import store  # noqa: E402
 from raftd.client.brokers.attempts import TaskAttempt, current_attempt  # noqa: E402
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
-from raftd.client.core.core import Core  # noqa: E402
+from raftd.client.core.session import Core  # noqa: E402
 from raftd.testing.local_cluster import wait_for  # noqa: E402
 from tests.client.harness import record_puts, reject_operations  # noqa: E402
 from tests.frameworks.harness import evict_values  # noqa: E402

@@ -11,8 +11,8 @@ original order, with new ids. They fail only after all known nodes have been tri
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import count
 from math import inf
@@ -67,6 +67,22 @@ _DELETES = (operations.Delete, operations.DeleteAndPut)
 
 def ignore(result: object = None) -> None:
     """Do nothing. This is the default callback."""
+
+
+def find_expired_reservations(
+    keys: Iterable[operations.JobAndToken], reply: object
+) -> Iterator[operations.JobAndToken]:
+    """Yield the reservations that have expired according to `reply`.
+
+    The reply lists only job ids. If `keys` contains several tokens for a job, the oldest are
+    treated as expired, one for each occurrence of the id.
+    """
+    if isinstance(reply, r.UnchangedJobs) and reply.jobs:
+        counts = Counter(reply.jobs)
+        for id, token in sorted(keys):
+            if counts[id]:
+                counts[id] -= 1
+                yield id, token
 
 
 class _PendingOperation(msgspec.Struct, eq=False):
@@ -532,11 +548,11 @@ class Requests(ABC):
     def _abandon(self, pending: _PendingOperation) -> None:
         pending.is_abandoned = True
         if pending.can_wait:
-            self._cancel(pending.id)
+            self._stop_reserving(pending.id)
 
     @abstractmethod
-    def _cancel(self, id: int) -> None:
-        """Cancel a waiting reserve or a subscription."""
+    def _stop_reserving(self, id: int) -> None:
+        """End a waiting reserve or a subscription."""
 
     @property
     def _sent(self) -> list[_PendingOperation]:

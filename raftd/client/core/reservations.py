@@ -1,16 +1,31 @@
-"""Client-side state of reserved jobs and subscriptions."""
+"""The jobs that a client has reserved: their state, renewal, progress and completion."""
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from abc import abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
 from math import inf
+from random import Random
 
 import msgspec
 
+from raftd.client.core.deletes import DeleteBatch, can_batch
 from raftd.client.core.link import log
-from raftd.client.errors import LostReservation, Unreachable
+from raftd.client.core.requests import Done, Requests, find_expired_reservations, ignore
+from raftd.client.errors import (
+    LostReservation,
+    OutcomeUnknown,
+    OverQuota,
+    Refused,
+    TimedOut,
+    Unreachable,
+)
+from raftd.client.retry import Retry
+from raftd.client.url import HostPort
 from raftd.errors import RaftdError
+from raftd.limits import MAX_JOBS_PER_OPERATION
 from raftd.schema import operations
 from raftd.schema import replies as r
 
@@ -18,6 +33,10 @@ from raftd.schema import replies as r
 _TOUCH_FRACTION = 1 / 3
 #: Seconds by which a time limit can expire earlier in the cluster than in the client.
 _TIME_LIMIT_SLACK_S = 0.05
+#: Minimum time in seconds between two progress reports of a job.
+_PROGRESS_INTERVAL_S = 1.0
+#: The replies to an operation that has finished a job, unless the reservation was lost.
+_APPLIED = (r.UnchangedJobs, r.InsertedMany)
 
 Callbacks = tuple[Callable[[], object], ...]
 
@@ -33,22 +52,6 @@ def lost_reservation(reservation: Reservation) -> LostReservation:
     return LostReservation(
         f"the reservation of job {job.id} has expired; another worker may have reserved it"
     )
-
-
-def find_expired_reservations(
-    keys: Iterable[operations.JobAndToken], reply: object
-) -> Iterator[operations.JobAndToken]:
-    """Yield the reservations that have expired according to `reply`.
-
-    The reply lists only job ids. If `keys` contains several tokens for a job, the oldest are
-    treated as expired, one for each occurrence of the id.
-    """
-    if isinstance(reply, r.UnchangedJobs) and reply.jobs:
-        counts = Counter(reply.jobs)
-        for id, token in sorted(keys):
-            if counts[id]:
-                counts[id] -= 1
-                yield id, token
 
 
 def notify(callback: Callable[..., object], *arguments: object) -> None:
@@ -175,3 +178,200 @@ class Subscription:
         self.ready.clear()
         self.error = Unreachable("the client is closed")
         self.on_arrival()
+
+
+def _stays_reserved(operation: operations.Operation, result: object) -> bool:
+    """Return whether the failure `result` is the rejection of a job's result or successors."""
+    if isinstance(operation, operations.Delete):
+        return bool(operation.result) and isinstance(result, OverQuota | r.OutOfMemory)
+    return isinstance(operation, operations.DeleteAndPut) and not isinstance(
+        result, OutcomeUnknown | TimedOut
+    )
+
+
+def _batches(keys: list[operations.JobAndToken]) -> Iterator[list[operations.JobAndToken]]:
+    for start in range(0, len(keys), MAX_JOBS_PER_OPERATION):
+        yield keys[start : start + MAX_JOBS_PER_OPERATION]
+
+
+class ReservedJobs(Requests):
+    """The part of a client that renews, finishes and releases its reserved jobs."""
+
+    def __init__(
+        self, addresses: list[HostPort], name: str, random: Random, retry: Retry, cluster: str = ""
+    ) -> None:
+        super().__init__(addresses, name, random, retry, cluster)
+        self.reservations: dict[operations.JobAndToken, Reservation] = {}
+        self._is_progress_rejection_logged = False
+        self._deletes = DeleteBatch()
+
+    def _enqueue(
+        self, operation: operations.Operation, done: Done = ignore, deadline_s: float = inf
+    ) -> None:
+        self._enqueue_deletes()  # preserve the order of the calls
+        super()._enqueue(operation, done, deadline_s)
+
+    def _send(self, now_s: float) -> None:
+        if self._deletes.is_due(len(self._in_flight)):
+            self._enqueue_deletes()
+        super()._send(now_s)
+
+    def _enqueue_deletes(self) -> None:
+        if self._deletes.callbacks:
+            super()._enqueue(*self._deletes.take())
+
+    def _jobs_reserved(self, jobs: list[r.Job], now_s: float) -> None:
+        for job in jobs:
+            reservation = self._add_reservation(job, now_s)
+            if job.time_limit_ms:  # the node has started it
+                reservation.start_time_limit(now_s)
+
+    def _add_reservation(
+        self, job: r.Job, now_s: float, subscription: Subscription | None = None
+    ) -> Reservation:
+        key = job.id, job.token
+        subscription_id = subscription.id if subscription else 0
+        reservation = Reservation(job, key, subscription, subscription_id, now_s)
+        reservation.cancelled = job.is_cancelled
+        reservation.schedule_touch(now_s)
+        return self.reservations.setdefault(key, reservation)
+
+    def is_held(self, reservation: Reservation) -> bool:
+        """Return whether the job is still reserved: it is neither finished nor lost."""
+        return self.reservations.get(reservation.key) is reservation
+
+    def start(self, reservation: Reservation, now_s: float) -> None:
+        """Start the time limit of a job that has one, unless it is already running."""
+        if reservation.limit_s == inf and self.is_held(reservation):
+            reservation.start_time_limit(now_s)
+            self._enqueue(operations.StartJobs([reservation.key]))
+            self._send(now_s)
+
+    def finish(
+        self,
+        reservation: Reservation,
+        operation: operations.Operation,
+        now_s: float,
+        deadline_s: float,
+        done: Done,
+    ) -> None:
+        """Delete, release, fail or bury a reserved job. Deletes without a deadline are batched."""
+        if reservation.lost:
+            done(lost_reservation(reservation))
+            return
+        stored = operation.result if isinstance(operation, operations.Delete) else None
+        if stored and (too_large := self._find_result_error(stored)):
+            done(too_large)  # the job stays held, so that the program can fail it
+            return
+        is_first = self.reservations.pop(reservation.key, None) is not None
+        if not is_first and not reservation.can_retry:
+            done(Refused(f"job {reservation.job.id} is already finished"))
+            return
+        reservation.can_retry = False
+
+        def reply_received(result: object) -> None:
+            reservation.can_retry = not isinstance(result, _APPLIED)
+            if isinstance(result, r.UnchangedJobs) and result.jobs:
+                reservation.mark_lost(self._link.received_s)
+                result = lost_reservation(reservation)
+            elif reservation.can_retry and _stays_reserved(operation, result):
+                self._hold_again(reservation)
+            done(result)
+
+        is_background = deadline_s == inf and not self.is_closed
+        if is_background and isinstance(operation, operations.Delete) and can_batch(operation):
+            self._deletes.add(operation, reply_received)
+        else:
+            self.submit(operation, now_s, deadline_s, reply_received)
+        if is_first:  # operations are applied in order, so the credit need not wait for the reply
+            self._job_finished(reservation)
+        self._send(now_s)
+
+    @abstractmethod
+    def _job_finished(self, reservation: Reservation) -> None:
+        """Handle the end of a reservation, which lets its subscription receive another job."""
+
+    def _hold_again(self, reservation: Reservation) -> None:
+        """Undo `finish` after a rejection: renew the job again, and take its credit back."""
+        if self.is_closed:
+            return
+        reservation.can_retry = False
+        reservation.touch_s = 0.0  # a touch recovers a notice that has arrived in the meantime
+        self.reservations[reservation.key] = reservation
+        subscription = reservation.subscription
+        if subscription is not None and subscription.id:
+            reservation.subscription_id = subscription.id  # `hand_back` may have changed it
+            subscription.delivered += 1
+            subscription.unsent_credit -= 1
+
+    def update(
+        self,
+        reservation: Reservation,
+        operation: operations.Operation,
+        now_s: float,
+        deadline_s: float,
+        done: Done,
+    ) -> None:
+        """Apply an operation that leaves the job reserved, such as a touch."""
+
+        def reply_received(result: object) -> None:
+            if isinstance(result, r.UnchangedJobs) and result.jobs:
+                if not reservation.lost:  # a notice can precede the reply
+                    self._reservation_lost(reservation)
+                result = lost_reservation(reservation)
+            done(result)
+
+        if not self.is_held(reservation):
+            done(lost_reservation(reservation))
+        else:
+            self.submit(operation, now_s, deadline_s, reply_received)
+
+    def _touch(self, due: list[operations.JobAndToken], now_s: float) -> None:
+        """Restart the time to run of reserved jobs."""
+        for key in due:
+            self.reservations[key].schedule_touch(now_s)
+        for batch in _batches(due):
+            self._enqueue(operations.Touch(batch), partial(self._touched, batch))
+
+    def _touched(self, batch: list[operations.JobAndToken], result: object) -> None:
+        for key in find_expired_reservations(batch, result):
+            if key in self.reservations:
+                self._reservation_lost(self.reservations[key])
+
+    def _reservation_lost(self, reservation: Reservation) -> None:
+        self.reservations.pop(reservation.key, None)
+        self._job_finished(reservation)
+        reservation.report_loss(self._link.received_s)
+
+    def _send_progress(self, now_s: float) -> None:
+        for key, reservation in self.reservations.items():
+            progress = reservation.progress
+            if (
+                progress
+                and progress != reservation.sent_progress
+                and now_s >= reservation.progress_s
+            ):
+                reservation.sent_progress = progress
+                reservation.progress_s = now_s + _PROGRESS_INTERVAL_S
+                self._enqueue(operations.ReportProgress([key], *progress), self._progress_reported)
+
+    def _progress_reported(self, result: object) -> None:
+        if isinstance(result, Refused) and not self._is_progress_rejection_logged:
+            self._is_progress_rejection_logged = True
+            log.warning("could not report the progress of a job: %s", result)
+
+    def discard_result(self, result: object) -> None:
+        """Release the jobs in a result that the caller is no longer waiting for."""
+        if isinstance(result, r.Jobs):
+            self._release([(job.id, job.token) for job in result.jobs])
+
+    def _release_unclaimed(self, jobs: list[r.Job]) -> None:
+        """Release jobs that arrived after their request was cancelled."""
+        keys = [(job.id, job.token) for job in jobs]
+        self._release([key for key in keys if key not in self.reservations])
+
+    def _release(self, keys: list[operations.JobAndToken]) -> None:
+        for key in keys:
+            self.reservations.pop(key, None)
+        for batch in _batches(keys):
+            self._enqueue(operations.Release(batch))

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from raftd.client.core import deletes
-from raftd.client.core.core import Reservation, Subscription
+from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, Refused, Unreachable
 from raftd.limits import MAX_WAITING_RESERVES
 from raftd.schema import operations

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from raftd.client import PolicyDocument
-from raftd.client.core.core import Core
+from raftd.client.core.session import Core
 from raftd.client.errors import Draining
 from raftd.client.retry import Retry
 from raftd.schema import operations

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raftd.client.core.core import Core
+from raftd.client.core.session import Core
 from raftd.client.core.shortcut import WINDOW_PUTS
 from raftd.client.retry import Retry
 from raftd.schema import operations

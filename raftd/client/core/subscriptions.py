@@ -1,0 +1,218 @@
+"""A client's subscriptions: pushed jobs, prefetching, and the credit that limits it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+
+from raftd.client.core.cancel_notices import CancelNotices
+from raftd.client.core.requests import ignore
+from raftd.client.core.reservations import Reservation, Subscription
+from raftd.client.errors import OutcomeUnknown, Refused
+from raftd.client.retry import Retry
+from raftd.client.url import HostPort
+from raftd.errors import RaftdError
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.levels import ATTEMPTS_LEVEL
+
+#: The client confirms pushed jobs once they total this many bytes. Nodes stop pushing at
+#: 1 MiB of unconfirmed jobs.
+_CONFIRM_BYTES = 256 << 10
+
+
+class Subscriptions(CancelNotices):
+    """The part of a client that receives jobs without requesting each of them."""
+
+    def __init__(
+        self, addresses: list[HostPort], name: str, random: Random, retry: Retry, cluster: str = ""
+    ) -> None:
+        super().__init__(addresses, name, random, retry, cluster)
+        self._subscriptions: dict[int, Subscription] = {}  # by id
+        self._unsent_subscriptions: list[Subscription] = []  # to be sent after the next hello
+        self._stopping = 0  # number of pending operations from `_stop_reserving` and `hand_back`
+        self._on_stopped: Callable[[], object] = ignore
+
+    def subscribe(self, subscription: Subscription, now_s: float) -> None:
+        if self.is_closed:
+            subscription.client_closed()
+        elif self.is_attached:
+            self._subscribe(subscription, now_s)
+        else:
+            self._unsent_subscriptions.append(subscription)
+
+    def _subscribe(self, subscription: Subscription, now_s: float) -> None:
+        def reply_received(reply: object) -> None:
+            # After OutcomeUnknown, the client subscribes again in the next session.
+            if not isinstance(reply, r.Subscribed | OutcomeUnknown):
+                self._subscriptions.pop(subscription.id, None)
+                too_many = Refused("this client has too many subscriptions")
+                subscription.fail(reply if isinstance(reply, RaftdError) else too_many)
+
+        credit = max(0, subscription.prefetch - subscription.delivered)
+        subscription.unsent_credit = min(0, subscription.prefetch - subscription.delivered)
+        subscribe = operations.Subscribe(
+            subscription.tubes, credit, subscription.concurrency, reports_start=True
+        )
+        # The id is needed now, because jobs can arrive before the reply.
+        subscription.id = self._send_now(subscribe, now_s, reply_received)
+        self._subscriptions[subscription.id] = subscription
+
+    def _pushed(self, id: int, pushed: r.Pushed, now_s: float) -> None:
+        subscription = self._subscriptions.get(id)
+        if subscription is None or subscription.is_closed:
+            self._release_unclaimed([pushed.job])
+            return
+        if pushed.number <= subscription.received:
+            return  # the job already arrived on an earlier connection
+        subscription.received = pushed.number
+        subscription.unconfirmed_bytes += len(pushed.job.body)
+        for name, value in pushed.job.headers:  # nodes count up to four bytes per character
+            subscription.unconfirmed_bytes += 4 * (len(name) + len(value))
+        reservation = self._add_reservation(pushed.job, now_s, subscription)
+        if reservation.cancelled:
+            self._discard_cancelled(reservation)
+        else:
+            subscription.ready.append(reservation)
+        if subscription.unconfirmed_bytes >= _CONFIRM_BYTES:
+            self._send_credit(subscription)
+        subscription.on_arrival()
+
+    def take(self, subscription: Subscription, now_s: float) -> Reservation | None:
+        """Return the next job for the program, or None if no job has arrived.
+
+        If the number of jobs in progress reaches a new peak, report it to the cluster. If the
+        client fails, the cluster counts a failed attempt for at most that many jobs.
+        """
+        while subscription.ready:
+            reservation = subscription.ready.popleft()
+            if reservation.lost:
+                continue
+            reservation.is_delivered = True
+            subscription.delivered += 1
+            is_peak = subscription.delivered > subscription.concurrency
+            if is_peak and not subscription.is_concurrency_fixed:
+                subscription.concurrency = subscription.delivered
+                self._send_credit(subscription)
+                self._send(now_s)
+            if reservation.job.time_limit_ms and subscription.auto_start:
+                self.start(reservation, now_s)
+            return reservation
+        return None
+
+    def _job_finished(self, reservation: Reservation) -> None:
+        """Return one credit to a finished job's subscription.
+
+        Each credit lets the node push one more job. Credits are sent once they reach half the
+        prefetch count, or at the next tick. An idle client sends them at once, because they then
+        share a commit with the job's outcome.
+        """
+        subscription = reservation.subscription
+        if (
+            subscription is None
+            or subscription.is_closed
+            or subscription.id != reservation.subscription_id
+        ):
+            return
+        subscription.delivered -= reservation.is_delivered
+        subscription.unsent_credit += 1
+        is_idle = not subscription.ready and not subscription.delivered
+        if subscription.unsent_credit >= (1 if is_idle else max(1, subscription.prefetch // 2)):
+            self._send_credit(subscription)
+
+    def _send_credit(self, subscription: Subscription) -> None:
+        credit = max(0, subscription.unsent_credit)
+        subscription.unsent_credit -= credit
+        subscription.unconfirmed_bytes = 0
+        if subscription.id:
+            flow = operations.Flow(
+                subscription.id, subscription.received, credit, subscription.concurrency
+            )
+            self._enqueue(flow)
+
+    def set_prefetch(self, subscription: Subscription, prefetch: int, now_s: float) -> None:
+        """Change the maximum number of reserved jobs. Any excess jobs stay reserved."""
+        if subscription.id:
+            subscription.unsent_credit += prefetch - subscription.prefetch
+            if subscription.unsent_credit > 0:
+                self._send_credit(subscription)
+        subscription.prefetch = prefetch
+        self._send(now_s)
+
+    def set_concurrency(self, subscription: Subscription, concurrency: int, now_s: float) -> None:
+        """Set the number of jobs in progress, and stop inferring it."""
+        subscription.is_concurrency_fixed = True
+        if concurrency != subscription.concurrency:
+            subscription.concurrency = concurrency
+            self._send_credit(subscription)
+            self._send(now_s)
+
+    @property
+    def spares_prefetched(self) -> bool:
+        """Whether the cluster counts no failed attempt for the prefetched jobs of a lost client."""
+        return self._level >= ATTEMPTS_LEVEL
+
+    def find_delivered(self, subscription: Subscription) -> list[Reservation]:
+        """Return the jobs that the program has received and not finished."""
+        return [
+            reservation
+            for reservation in self.reservations.values()
+            if reservation.subscription is subscription and reservation.is_delivered
+        ]
+
+    def hand_back(self, subscription: Subscription, concurrency: int, now_s: float) -> bool:
+        """Release the prefetched jobs, and reserve only `concurrency` jobs from now on.
+
+        Credit cannot be withdrawn, so this replaces the subscription in the cluster. Its `prefetch`
+        is 0 until the jobs in transit have been released too, so that no later job overtakes them.
+        Return False and change nothing if the operations cannot be sent now.
+        """
+
+        def stopped(result: object) -> None:
+            self._reserving_stopped(result)
+            if not subscription.is_closed:
+                self.set_prefetch(subscription, concurrency, self._link.received_s)
+
+        if not self.is_attached or self._unsent or self._deletes.callbacks:
+            return False
+        subscription.unsent_credit = 0
+        self._send_credit(subscription)  # confirm the deliveries, or the reply would list them
+        self._send(now_s)
+        # Stop first, so that the released jobs do not return to this subscription.
+        del self._subscriptions[subscription.id]
+        self._stopping += 1
+        self._send_now(operations.Cancel(subscription.id), now_s, stopped)
+        self._release_ready(subscription)
+        self._send(now_s)
+        subscription.concurrency = concurrency
+        subscription.prefetch = subscription.received = 0
+        self._subscribe(subscription, now_s)
+        for reservation in self.find_delivered(subscription):
+            reservation.subscription_id = subscription.id
+        return True
+
+    def _release_ready(self, subscription: Subscription) -> None:
+        self._release([held.key for held in subscription.ready if not held.lost])
+        subscription.ready.clear()
+
+    def unsubscribe(self, subscription: Subscription, now_s: float) -> None:
+        """End a subscription, and release the jobs that the program has not received."""
+        subscription.is_closed = True
+        self._release_ready(subscription)
+        if subscription in self._unsent_subscriptions:
+            self._unsent_subscriptions.remove(subscription)
+        if self._subscriptions.pop(subscription.id, None) is not None:
+            self._stop_reserving(subscription.id)
+        self._send(now_s)
+
+    def _stop_reserving(self, id: int) -> None:
+        self._stopping += 1
+        self._enqueue(operations.Cancel(id), self._reserving_stopped)
+
+    def _reserving_stopped(self, result: object) -> None:
+        if isinstance(result, r.Jobs):
+            self._release_unclaimed(result.jobs)
+        self._stopping -= 1
+        if not self._stopping:
+            call, self._on_stopped = self._on_stopped, ignore
+            call()
