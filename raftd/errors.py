@@ -42,6 +42,14 @@ class NoReply(RaftdError):
     """The node is not reachable, or did not send a valid reply. The message is the reason."""
 
 
+class NodeUnreachable(NoReply):
+    """The node is not reachable. No request was sent."""
+
+
+class LoginFailed(NoReply):
+    """Authentication failed. No request was sent."""
+
+
 class LocalError(RaftdError):
     """A child process failed. The message includes the last lines of its output."""
 

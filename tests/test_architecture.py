@@ -50,7 +50,6 @@ _RULES: dict[str, tuple[str, bool]] = {
     ),
     "cli.cluster.serve": ("daemon.options tap", False),
     "django": ("client work", False),
-    "django.management": ("django client work cli.queue.work cli.support.diagnostics", False),
     "__main__": ("cli", False),
 }
 PACKAGES = {

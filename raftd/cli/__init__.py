@@ -10,7 +10,7 @@ of the queue and no stored formats. The packages group the commands by topic:
 - `backups`: backup and restore
 - `offline`: inspection and repair of a data directory
 - `testing`: benchmarks, the simulator, fault tests and the demo
-- `support`: shared options, argument types, output and errors, but no commands
+- `support`: shared options, argument types and output, but no commands
 
 `docs.py` shows the manual.
 
@@ -23,7 +23,7 @@ The rules:
 - Every start imports all declarations. Commands therefore import large modules (Rich, YAML,
   OpenSSL, Twisted and the state machine) and modules that need Unix only when they run.
   `support/platforms.py` disables the commands that the operating system cannot run.
-- A command reports a failure by raising an exception. `support/diagnostics.py` turns it into a
+- A command reports a failure by raising an exception. `common/diagnostics.py` turns it into a
   message and an exit status.
 
 Read `main.py` first, then `jobs/bury.py` as a small example, then `support/cluster_options.py`,

@@ -45,13 +45,13 @@ from raftd.cli.security.revoke import revoke
 from raftd.cli.security.tls import tls
 from raftd.cli.security.token import token
 from raftd.cli.security.user import user
-from raftd.cli.support.diagnostics import handle_errors
 from raftd.cli.support.platforms import disable_unavailable_commands
 from raftd.cli.testing.bench import bench
 from raftd.cli.testing.chaos import chaos
 from raftd.cli.testing.demo import demo
 from raftd.cli.testing.sim import sim
 from raftd.common import exit_signals
+from raftd.common.diagnostics import handle_errors
 
 
 class _Main(click.Group):

@@ -11,7 +11,7 @@ from raftd.client.errors import SLOW_PASSWORD_CHECK
 from raftd.client.tls import TlsFiles, describe_connection_error, open_connection
 from raftd.client.url import HostPort, url_or_default
 from raftd.common.addresses import format_address
-from raftd.errors import FrameError, HelloRefused, UnknownUser
+from raftd.errors import FrameError, HelloRefused, LoginFailed, NodeUnreachable, UnknownUser
 from raftd.errors import NoReply as NoReply
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
@@ -22,16 +22,8 @@ _RECV_BYTES = 64 << 10
 _HELLO_TIMEOUT_S = 5.0
 
 
-class NodeUnreachable(NoReply):
-    """The node is not reachable. No request was sent."""
-
-
 class NodeNotListening(NodeUnreachable):
     """No process is listening on the node's port."""
-
-
-class LoginFailed(NoReply):
-    """Authentication failed. No request was sent."""
 
 
 class ClientRefused(NodeUnreachable):
@@ -149,8 +141,3 @@ def connect_to_any(
             if not isinstance(reason, NodeNotListening):
                 kind = NodeUnreachable
     raise kind("; ".join(reasons))
-
-
-def printable(text: str) -> str:
-    """Replace control characters so that the text is safe to print on a terminal."""
-    return "".join(letter if letter.isprintable() else "?" for letter in text)

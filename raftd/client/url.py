@@ -25,6 +25,13 @@ def url_or_default(url: str | None) -> str:
     return url if url is not None else os.environ.get("RAFTD_URL") or DEFAULT_URL
 
 
+def replace_default_hosts(hosts: str) -> str:
+    """Return the default URL with its addresses replaced by `hosts`."""
+    scheme, separator, rest = url_or_default(None).rpartition("://")
+    _, question_mark, parameters = rest.partition("?")
+    return "".join((scheme, separator, hosts, question_mark, parameters))
+
+
 def parse_addresses(url: str | None) -> list[HostPort]:
     """Return the node addresses in `url`, or in the default URL if `url` is None.
 

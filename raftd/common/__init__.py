@@ -11,6 +11,7 @@ The modules can be read in any order:
 - `clock.py` defines the interfaces that real and simulated clocks implement.
 - `note.py` and `histogram.py` carry log messages and measurements out of code that performs no I/O.
   They must remain free of clocks, files and randomness.
-- `exit_signals.py`, `console_width.py` and `reporting.py` support commands that run in a terminal.
+- `diagnostics.py`, `number_options.py`, `exit_signals.py`, `console_width.py` and `reporting.py`
+  support commands that run in a terminal.
 - `new_files.py` and `peer_port.py` keep commands from overwriting a file or a running node's data.
 """

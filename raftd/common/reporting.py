@@ -1,4 +1,4 @@
-"""The progress of a long task, and lists of ids in its messages."""
+"""The progress of a long task, and ids and untrusted text in messages."""
 
 from __future__ import annotations
 
@@ -16,3 +16,8 @@ def describe_jobs(ids: Collection[int]) -> str:
         first, *rest = (id for _, id in group)
         ranges.append(f"{first}-{rest[-1]}" if rest else str(first))
     return f"{'job' if len(ids) == 1 else 'jobs'} {', '.join(ranges)}"
+
+
+def printable(text: str) -> str:
+    """Replace control characters so that the text is safe to print on a terminal."""
+    return "".join(letter if letter.isprintable() else "?" for letter in text)

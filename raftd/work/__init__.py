@@ -24,7 +24,7 @@ Read `options.py` and `outcome.py`, then `threads.py` or `tasks.py`, which run o
 `async def` functions, and `abandoned.py` for functions that do not return. `commands/` runs a
 program for each job. `processes.py` supervises worker processes (`child.py`) through their
 `heartbeat.py`; `signals.py` and `recycling.py` stop them. `reserving/` decides how many jobs to
-prefetch, and when a burst ends.
+prefetch, and when a burst ends. `startup/` starts a worker from a command line.
 """
 
 from __future__ import annotations

@@ -12,7 +12,6 @@ from typing import Any, Literal
 
 import msgspec
 
-from raftd.client.admin_connection import printable
 from raftd.client.asynchronous import AsyncJob
 from raftd.client.calls import arguments
 from raftd.client.calls.jobs import mark_puts
@@ -21,6 +20,7 @@ from raftd.client.calls.workflows import FAILED_STEP
 from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, Refused, describe_error
 from raftd.client.retry import Retry as Backoff
 from raftd.client.verdicts import Bury, DeadLetter, Retry, Snooze, limit_delay_s
+from raftd.common.reporting import printable
 from raftd.errors import RaftdError
 from raftd.work.bridge import BridgedJob, resolve
 from raftd.work.options import JobFunction, log

@@ -6,7 +6,7 @@ import logging
 from traceback import TracebackException
 from types import FrameType
 
-from raftd.client.admin_connection import printable
+from raftd.common.reporting import printable
 
 
 def is_own_frame(frame: FrameType) -> bool:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.diagnostics import warn
 from raftd.cli.support.values import find_secret, read_secret_file
+from raftd.common.diagnostics import warn
 from raftd.common.textfile import TextFileError
 
 passphrase_option = click.option(

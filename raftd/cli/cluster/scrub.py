@@ -10,7 +10,6 @@ import click
 import msgspec
 
 from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
-from raftd.cli.support.diagnostics import print_error
 from raftd.cli.support.output import (
     JsonFormat,
     build_table,
@@ -24,6 +23,7 @@ from raftd.client.admin_connection import AdminConnection
 from raftd.client.core.nodes import find_client_addresses
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
+from raftd.common.diagnostics import print_error
 from raftd.common.reporting import Progress, describe_jobs
 from raftd.errors import CommandRefused, RaftdError
 from raftd.raft.admin_results import AdminOutcome

@@ -21,17 +21,12 @@ from raftd.cli.support.output import (
     with_aliases,
 )
 from raftd.cli.support.values import parse_endpoint
-from raftd.client.admin_connection import (
-    AdminConnection,
-    ClientRefused,
-    LoginFailed,
-    NoReply,
-    printable,
-)
+from raftd.client.admin_connection import AdminConnection, ClientRefused, NoReply
 from raftd.client.core.nodes import find_client_addresses
 from raftd.client.url import DEFAULT_PORT, HostPort
 from raftd.common.addresses import format_address
-from raftd.errors import CommandRefused, RaftdError
+from raftd.common.reporting import printable
+from raftd.errors import CommandRefused, LoginFailed, RaftdError
 from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.wire.client import (

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.diagnostics import print_error
 from raftd.cli.support.values import ID
 from raftd.client.errors import NotFound
+from raftd.common.diagnostics import print_error
 
 
 @click.command(short_help="Cancel jobs.")

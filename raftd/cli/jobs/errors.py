@@ -18,7 +18,7 @@ from raftd.cli.support.output import (
     print_table,
     printable_text,
 )
-from raftd.client.admin_connection import printable
+from raftd.common.reporting import printable
 from raftd.errors import CommandRefused
 
 if TYPE_CHECKING:

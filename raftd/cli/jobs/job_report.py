@@ -18,8 +18,8 @@ from raftd.cli.support.output import (
     printable_text,
 )
 from raftd.cli.support.times import format_log_time
-from raftd.client.admin_connection import printable
 from raftd.client.errors import Refused, TimedOut
+from raftd.common.reporting import printable
 from raftd.errors import CommandRefused
 from raftd.wire.client import History, HistoryRequest
 

@@ -6,7 +6,8 @@ import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_options import priority_option, token_option
-from raftd.cli.support.values import ID, SECONDS
+from raftd.cli.support.values import ID
+from raftd.common.number_options import SECONDS
 
 
 @click.command(short_help="Release a reserved job.")

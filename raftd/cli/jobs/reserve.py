@@ -7,11 +7,12 @@ import sys
 import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.diagnostics import print_error
 from raftd.cli.support.job_output import format_children, format_headers, print_body, to_json_fields
 from raftd.cli.support.output import json_object, print_json
-from raftd.cli.support.values import SECONDS, is_specified
-from raftd.client.admin_connection import printable
+from raftd.cli.support.values import is_specified
+from raftd.common.diagnostics import print_error
+from raftd.common.number_options import SECONDS
+from raftd.common.reporting import printable
 from raftd.errors import CommandRefused
 
 _FIELDS = ("id", "token", "tube", "priority", "ttr", "time_limit", "attempts", "headers", "body")

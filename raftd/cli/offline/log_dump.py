@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 
 from raftd.cli.support.output import with_aliases
 from raftd.cli.support.times import format_log_time
-from raftd.client.admin_connection import printable
+from raftd.common.reporting import printable
 from raftd.errors import CorruptionError
 from raftd.limits import ENDLESS_PAUSE_MS
 from raftd.raft.membership import decode

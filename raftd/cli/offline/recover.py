@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.diagnostics import warn
 from raftd.cli.support.directory_options import directory_options, find_directory
 from raftd.cli.support.new_cluster import member_address, print_next_steps
+from raftd.common.diagnostics import warn
 from raftd.errors import CommandRefused
 
 

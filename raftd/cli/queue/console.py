@@ -13,10 +13,10 @@ from raftd.cli.queue.console_connection import LineClient, NotConnected
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options, find_listeners
 from raftd.cli.support.output import printable_text
 from raftd.cli.support.values import parse_endpoint
-from raftd.client.admin_connection import printable
 from raftd.client.tls import TlsFiles
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
+from raftd.common.reporting import printable
 from raftd.errors import CommandRefused
 from raftd.limits import MAX_JOB_BYTES_CEILING
 from raftd.wire.line import VERBS, LineParser

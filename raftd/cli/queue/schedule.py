@@ -22,7 +22,8 @@ from raftd.cli.support.output import (
     print_table,
 )
 from raftd.cli.support.times import format_time, parse_time
-from raftd.cli.support.values import INPUT, PRIORITY, Number, read_input, version_option
+from raftd.cli.support.values import INPUT, PRIORITY, read_input, version_option
+from raftd.common.number_options import Number
 from raftd.errors import CommandRefused
 from raftd.wire.schedule_document import ScheduleDocument
 

@@ -19,7 +19,8 @@ from raftd.cli.support.output import (
     print_table,
     progress_bar,
 )
-from raftd.cli.support.values import SECONDS, Number, version_option
+from raftd.cli.support.values import version_option
+from raftd.common.number_options import SECONDS, Number
 from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_GROUPS_LISTED
 from raftd.schema.figures import Figures

@@ -13,14 +13,14 @@ from urllib.parse import urlencode
 
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.support.cluster_options import ClusterClient
-from raftd.client.admin_connection import LoginFailed, NodeUnreachable, connect_to_any
+from raftd.client.admin_connection import connect_to_any
 from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
 from raftd.client.url import HostPort
 from raftd.client.url_parameters import SCHEME, SECURE_SCHEME
 from raftd.common.addresses import format_address
 from raftd.common.new_files import check_does_not_exist
-from raftd.errors import CommandRefused, RaftdError
+from raftd.errors import CommandRefused, LoginFailed, NodeUnreachable, RaftdError
 from raftd.schema.users import AddToken, Change
 from raftd.wire.client import Members, MembersRequest
 

@@ -9,11 +9,10 @@ from contextlib import contextmanager
 
 import click
 
-from raftd.cli.support.diagnostics import warn
-from raftd.client.admin_connection import LoginFailed, NodeUnreachable
+from raftd.common.diagnostics import warn
 from raftd.common.new_files import write_secret
 from raftd.common.passwords import hash_token, new_token
-from raftd.errors import CommandRefused, ConfigError, RaftdError
+from raftd.errors import CommandRefused, ConfigError, LoginFailed, NodeUnreachable, RaftdError
 
 DEFAULT_TOKEN = "first"
 

@@ -1,1 +1,1 @@
-"""Options, argument types, output and errors that commands share. It declares no commands."""
+"""Options, argument types and output that commands share. It declares no commands."""

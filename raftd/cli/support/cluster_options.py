@@ -10,14 +10,21 @@ from urllib.parse import urlencode
 
 import click
 
-from raftd.cli.support.values import Callback, Decorator, Number, parse_endpoint
-from raftd.client.admin_connection import AdminConnection, NodeUnreachable, connect_to_any
+from raftd.cli.support.values import Callback, Decorator, parse_endpoint
+from raftd.client.admin_connection import AdminConnection, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.client.tls import TlsFiles, parse_tls_files
-from raftd.client.url import DEFAULT_PORT, HostPort, parse_addresses, url_or_default
+from raftd.client.url import (
+    DEFAULT_PORT,
+    HostPort,
+    parse_addresses,
+    replace_default_hosts,
+    url_or_default,
+)
 from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
 from raftd.common.addresses import format_address
-from raftd.errors import CommandRefused, ConfigError, RaftdError
+from raftd.common.number_options import Number
+from raftd.errors import CommandRefused, ConfigError, NodeUnreachable, RaftdError
 from raftd.raft.admin_results import AdminOutcome
 from raftd.wire.client import Failed, Request
 
@@ -59,7 +66,9 @@ class ClusterClient(ExitStack):
             if self.config is not None:
                 url = _read_url(self.config)
             elif url is not None and "://" not in url and "?" not in url:
-                url = _replace_hosts(url)
+                if "," not in url:
+                    url = format_address(*parse_endpoint(url, DEFAULT_PORT))
+                url = replace_default_hosts(url)
             url = url_or_default(url)
             parse_addresses(url)
             parse_tls_files(url)
@@ -179,15 +188,6 @@ def cluster_options(timeout_s: float | None = _TIMEOUT_S, *aliases: str) -> Deco
 def admin_options(timeout_s: float = _TIMEOUT_S) -> Decorator:
     """Return `cluster_options` for administrative commands, which also accept --at for --url."""
     return cluster_options(timeout_s, "--at")
-
-
-def _replace_hosts(hosts: str) -> str:
-    """Return $RAFTD_URL with its addresses replaced by `hosts`."""
-    if "," not in hosts:
-        hosts = format_address(*parse_endpoint(hosts, DEFAULT_PORT))
-    scheme, separator, rest = url_or_default(None).rpartition("://")
-    _, question_mark, parameters = rest.partition("?")
-    return "".join((scheme, separator, hosts, question_mark, parameters))
 
 
 def find_listeners(config: str, name: Literal["client", "line"]) -> list[HostPort]:

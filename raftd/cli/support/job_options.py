@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.values import ID, PRIORITY, SECONDS, Callback, Decorator, Number
+from raftd.cli.support.values import ID, PRIORITY, Callback, Decorator
+from raftd.common.number_options import SECONDS, Number
 
 token_option = click.option(
     "--token", type=ID, required=True, help="Token printed by `raftd reserve` for the job."

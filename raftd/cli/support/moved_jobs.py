@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftd.cli.support.diagnostics import warn
 from raftd.cli.support.output import progress_bar
+from raftd.common.diagnostics import warn
 
 if TYPE_CHECKING:
     from raftd.moving.tally import MoveTally

@@ -13,8 +13,7 @@ import click
 import msgspec
 
 from raftd.cli.support.values import Callback, Decorator
-from raftd.client.admin_connection import printable
-from raftd.common.reporting import Progress
+from raftd.common.reporting import Progress, printable
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 from collections.abc import Callable
 from io import BytesIO
-from typing import Any, BinaryIO, cast
+from typing import BinaryIO, cast
 
 import click
 from click.core import ParameterSource
 
-from raftd.cli.support.diagnostics import warn
 from raftd.client.url import HostPort
 from raftd.client.url_parameters import without_secrets
 from raftd.common.addresses import parse_address
+from raftd.common.diagnostics import warn
 from raftd.common.textfile import UTF16_MARKS, read_all, read_lines
 from raftd.errors import CommandRefused
 
@@ -24,21 +23,8 @@ Callback = Callable[..., None]
 Decorator = Callable[[Callback], Callback]
 
 
-class Number(click.FloatRange):
-    """A range of floating-point numbers. Unlike its base class, it rejects NaN."""
-
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
-        number: float = super().convert(value, param, ctx)
-        if math.isnan(number):
-            self.fail(f"{value} is not a number.", param, ctx)
-        return number
-
-
 ID = click.IntRange(1, (1 << 63) - 1)
 PRIORITY = click.IntRange(0, (1 << 32) - 1)
-SECONDS = Number(0, 10**9)
 #: The path of an existing file, or - for standard input.
 INPUT = click.Path(exists=True, dir_okay=False, allow_dash=True)
 _SECRET_FILE_BYTES = 1 << 20

@@ -9,7 +9,8 @@ from typing import Any
 import click
 
 from raftd.cli.support.output import create_console
-from raftd.cli.support.values import Number, is_specified
+from raftd.cli.support.values import is_specified
+from raftd.common.number_options import Number
 
 _WORK_HELP = (
     "Operations to measure. put: only puts; cycle: put, reserve and delete; handoff: like cycle, "

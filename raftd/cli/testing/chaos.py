@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from raftd.cli.support.output import create_console
-from raftd.cli.support.values import Number
+from raftd.common.number_options import Number
 
 
 @click.command(short_help="Test real nodes under random faults.")

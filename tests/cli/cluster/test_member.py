@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from raftd.cli.cluster import member
 from raftd.cli.main import main
 from raftd.cli.support.cluster_options import ClusterClient
-from raftd.client.admin_connection import LoginFailed
+from raftd.errors import LoginFailed
 from raftd.raft.messages import Configuration
 from raftd.wire.client import Done, Members
 

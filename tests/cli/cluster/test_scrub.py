@@ -12,8 +12,7 @@ from msgspec.structs import replace
 
 from raftd.cli.cluster import scrub
 from raftd.cli.support.cluster_options import ClusterClient
-from raftd.client.admin_connection import NodeUnreachable
-from raftd.errors import NoReply
+from raftd.errors import NodeUnreachable, NoReply
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.wire import client as w

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from raftd.cli.main import main
 from raftd.cli.support.cluster_options import cluster_options
-from raftd.cli.support.diagnostics import handle_errors
 from raftd.client.tls import TlsFiles
+from raftd.common.diagnostics import handle_errors
 
 CONFIG = """
 cluster: demo

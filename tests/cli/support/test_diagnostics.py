@@ -6,9 +6,8 @@ import click
 import pytest
 
 from raftd.cli.main import main
-from raftd.cli.support.diagnostics import handle_errors
-from raftd.client.admin_connection import LoginFailed, NodeUnreachable
-from raftd.errors import CommandRefused, LocalError, NoReply
+from raftd.common.diagnostics import handle_errors
+from raftd.errors import CommandRefused, LocalError, LoginFailed, NodeUnreachable, NoReply
 
 
 @pytest.mark.parametrize(

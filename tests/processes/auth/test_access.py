@@ -23,14 +23,14 @@ from click.testing import CliRunner, Result
 
 from raftd.cli.main import main
 from raftd.client import AsyncClient, Client
-from raftd.client.admin_connection import AdminConnection, NodeUnreachable, NoReply
-from raftd.client.admin_connection import LoginFailed as ConnectionNotAuthorized
+from raftd.client.admin_connection import AdminConnection, NoReply
 from raftd.client.credentials import CredentialFiles
 from raftd.client.errors import NotAuthorized, OverQuota
 from raftd.client.tls import TlsFiles
 from raftd.common.passwords import hash_password, hash_token, new_token
 from raftd.config import Config, NodeAddress
-from raftd.errors import ConfigError
+from raftd.errors import ConfigError, NodeUnreachable
+from raftd.errors import LoginFailed as ConnectionNotAuthorized
 from raftd.pki.authority import new_client, save
 from raftd.schema import replies as r
 from raftd.schema import users as g

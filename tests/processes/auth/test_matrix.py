@@ -19,11 +19,11 @@ from unittest.mock import Mock
 import pytest
 
 from raftd.client import Client
-from raftd.client.admin_connection import AdminConnection, LoginFailed
+from raftd.client.admin_connection import AdminConnection
 from raftd.client.credentials import CredentialFiles
 from raftd.common.passwords import hash_token
 from raftd.config import Dashboard
-from raftd.errors import UnknownUser
+from raftd.errors import LoginFailed, UnknownUser
 from raftd.limits import SESSION_TOKEN_BYTES
 from raftd.schema import operations
 from raftd.schema import replies as r

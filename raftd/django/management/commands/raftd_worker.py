@@ -10,22 +10,30 @@ import click
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 from django.utils.log import RequireDebugTrue
+from msgspec.structs import replace
 
-from raftd.cli.queue.work import IS_EMBEDDED, work
-from raftd.cli.support.diagnostics import handle_errors
-from raftd.client.url import url_or_default
+from raftd.client.credentials import parse_credentials
+from raftd.client.tls import parse_tls_files
+from raftd.client.url import parse_addresses, replace_default_hosts, url_or_default
+from raftd.common.diagnostics import handle_errors
 from raftd.django.api import signals, task_backends
 from raftd.django.backend import RaftdBackend
+from raftd.errors import ConfigError
+from raftd.work.startup.flags import worker_flags
+from raftd.work.startup.launch import launch, make_options
 from raftd.work.tracebacks import sanitize_traceback
 
 _HANDLER = "raftd.django.worker:run_task_like_request"
-#: The options that are passed on to `raftd work`. The backend determines the tubes and the cluster,
-#: and Django logs tracebacks itself.
+
+
+@click.command()
+@worker_flags
+def _parser(**flags: Any) -> None:
+    """Declare the options, so that click converts and checks their values as for `raftd work`."""
+
+
 _WORK_OPTIONS = {
-    option.opts[0]: option
-    for option in work.params
-    if isinstance(option, click.Option)
-    and option.name not in ("command", "tubes", "url", "config", "traceback")
+    option.opts[0]: option for option in _parser.params if isinstance(option, click.Option)
 }
 
 
@@ -58,17 +66,20 @@ class Command(BaseCommand):
 
     def handle(self, *args: str, **options: Any) -> None:
         backend = _find_backend(options["backend"])
-        arguments = [f"--url={url_or_default(backend.url)}"]
-        arguments += [f"{name}={_HANDLER}" for name in _find_queues(backend, options["queue"])]
+        names = dict.fromkeys(_find_queues(backend, options["queue"]), _HANDLER)
+        arguments = []
         for flag, option in _WORK_OPTIONS.items():
             if (value := options[option.name or ""]) is not None and value is not False:
                 arguments.append(flag if option.is_flag else f"{flag}={value}")
         _prepare_logging()
         _close_connections()
         try:
-            with handle_errors(), work.make_context("raftd_worker", arguments) as context:
-                context.meta[IS_EMBEDDED] = self._is_embedded
-                work.invoke(context)
+            with handle_errors():
+                flags = _parser.make_context("raftd_worker", arguments).params
+                processes = flags.pop("processes")
+                work_options = make_options(tuple(names), has_command=False, **flags)
+                work_options = replace(work_options, url=_find_url(backend))
+                launch(work_options, names, None, processes, self._is_embedded)
         except click.UsageError as error:
             raise CommandError(error.format_message(), returncode=error.exit_code) from None
 
@@ -87,6 +98,23 @@ def _find_queues(backend: RaftdBackend, names: list[str] | None) -> list[str]:
     if backend.queues and (unknown := queues - backend.queues):
         raise CommandError(f"queue {min(unknown)!r} is not in the QUEUES of {backend.alias!r}")
     return sorted(queues)
+
+
+def _find_url(backend: RaftdBackend) -> str:
+    """Return the URL of the backend's cluster. Raises BadParameter or ConfigError."""
+    url = url_or_default(backend.url)
+    if "://" not in url and "?" not in url:
+        url = replace_default_hosts(url)
+    try:
+        parse_addresses(url)
+        parse_tls_files(url)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+    try:
+        parse_credentials(url)  # report unreadable credentials before any worker starts
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    return url
 
 
 def _prepare_logging() -> None:

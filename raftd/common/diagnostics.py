@@ -8,9 +8,9 @@ from contextlib import contextmanager
 
 import click
 
-from raftd.client.admin_connection import LoginFailed, NodeUnreachable, printable
 from raftd.common.passwords import redact_tokens
-from raftd.errors import LocalError, NoReply, RaftdError
+from raftd.common.reporting import printable
+from raftd.errors import LocalError, LoginFailed, NodeUnreachable, NoReply, RaftdError
 
 #: 128 plus the number of SIGPIPE, which Windows does not define.
 _BROKEN_PIPE_STATUS = 141

@@ -1,0 +1,76 @@
+"""The command-line options that `raftd work` and `manage.py raftd_worker` share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import click
+
+from raftd.common.number_options import SECONDS, Number
+
+_MAX_PROCESSES = 256
+_MAX_THREADS = 1_000
+
+_FLAGS = (
+    click.option(
+        "--threads",
+        "-j",
+        type=click.IntRange(1, _MAX_THREADS),
+        default=1,
+        help="Number of jobs to run concurrently.",
+    ),
+    click.option(
+        "--prefetch",
+        type=click.IntRange(1, 1_000),
+        help="Fixed number of jobs to reserve at the same time, including running jobs.  "
+        "[default: --threads, and more while a function's jobs are short]",
+    ),
+    click.option(
+        "--processes",
+        type=click.IntRange(1, _MAX_PROCESSES),
+        default=1,
+        help="Number of processes, each running --threads jobs.",
+    ),
+    click.option(
+        "--max-jobs",
+        type=click.IntRange(1),
+        help="Number of jobs after which a process is replaced.",
+    ),
+    click.option(
+        "--max-memory",
+        type=click.IntRange(1),
+        help="Peak resident memory in MiB above which a process is replaced.",
+    ),
+    click.option(
+        "--retry-delay",
+        type=SECONDS,
+        help="Time in seconds before a failed job is retried, unless its tube has a backoff.  "
+        "[default: 1 for three retries, then doubling up to 300]",
+    ),
+    click.option(
+        "--grace",
+        type=Number(0, 86_400),
+        default=25.0,
+        help="Time in seconds for running jobs to finish after SIGTERM.",
+    ),
+    click.option(
+        "--stop-timeout",
+        type=Number(0, 86_400),
+        default=5.0,
+        help="Time in seconds for a function or command to end after its job is cancelled or "
+        "exceeds its time limit.",
+    ),
+    click.option("--burst", is_flag=True, help="Exit when no job is ready or running."),
+    click.option(
+        "--name",
+        help="Name of the worker in the history of jobs. With --processes, the process id is "
+        "appended.  [default: HOST:PID]",
+    ),
+)
+
+
+def worker_flags(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the shared options to the function of a click command."""
+    for add_flag in reversed(_FLAGS):
+        command = add_flag(command)
+    return command

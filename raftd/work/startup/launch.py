@@ -1,0 +1,180 @@
+"""Check a worker's options, load its functions, and run it. Invalid values raise UsageError."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import os
+import shlex
+import shutil
+import sys
+from operator import attrgetter
+from typing import Any, NoReturn
+
+import click
+from msgspec.structs import replace
+
+from raftd.client.calls.jobs import check_subscription
+from raftd.client.errors import Refused
+from raftd.common.diagnostics import handle_errors
+from raftd.errors import CommandRefused, describe_linux_requirement
+from raftd.work.heartbeat import Heartbeat
+from raftd.work.options import WorkOptions, exit_later, exit_now, is_async
+from raftd.work.tracebacks import sanitize_traceback
+
+#: Seconds allowed for exit handlers if a stuck function can prevent a normal exit.
+_EXIT_TIMEOUT_S = 3.0
+
+
+def make_options(
+    tubes: tuple[str, ...],
+    *,
+    has_command: bool,
+    threads: int,
+    prefetch: int | None,
+    max_jobs: int | None,
+    max_memory: int | None,
+    retry_delay: float | None,
+    grace: float,
+    stop_timeout: float,
+    burst: bool,
+    name: str | None,
+) -> WorkOptions:
+    """Return the options for the values of `flags.py`, with the default URL and no tracebacks."""
+    max_reserved = prefetch or threads
+    if max_reserved < threads:
+        raise click.UsageError(
+            f"invalid --prefetch {max_reserved}: must be at least the value of --threads "
+            f"({threads})"
+        )
+    try:
+        check_subscription(list(tubes), max_reserved)
+    except Refused as error:
+        raise click.UsageError(str(error)) from None
+    return WorkOptions(
+        url=None,
+        tubes=tubes,
+        retry_delay_s=retry_delay,
+        concurrency=threads,
+        prefetch=max_reserved,
+        adapts_prefetch=prefetch is None and not has_command,
+        grace_s=grace,
+        log_tracebacks=False,
+        stop_timeout_s=stop_timeout,
+        is_burst=burst,
+        name=name or "",
+        max_jobs=max_jobs,
+        max_memory_mib=max_memory,
+    )
+
+
+def launch(
+    options: WorkOptions,
+    names: dict[str, str],
+    command: str | None,
+    processes: int,
+    is_embedded: bool = False,
+) -> NoReturn:
+    """Run `command`, or the MODULE:FUNCTION in `names` for each tube, and raise SystemExit.
+
+    With `is_embedded`, another program has started the worker and must not be forked, unless an
+    option requires that.
+    """
+
+    def run_child(heartbeat: Heartbeat) -> int:
+        suffix = f":{os.getpid()}" if options.name and processes > 1 else ""
+        # A child process does not return to `main`, so it must report its own errors.
+        with handle_errors():
+            try:
+                return _run(replace(options, name=options.name + suffix), names, command, heartbeat)
+            except click.UsageError as error:
+                error.show()
+                return error.exit_code
+
+    if not _needs_supervisor(processes, options, is_embedded):
+        raise SystemExit(_run(options, names, command, Heartbeat(options.concurrency)))
+    from raftd.work.processes import Processes
+
+    raise SystemExit(Processes(processes, run_child, options).run())
+
+
+def _needs_supervisor(processes: int, options: WorkOptions, is_embedded: bool) -> bool:
+    """Return whether jobs run in child processes. Raises CommandRefused on Windows."""
+    for flag, is_set in (
+        ("--processes", processes > 1),
+        ("--max-jobs", options.max_jobs),
+        ("--max-memory", options.max_memory_mib),
+    ):
+        if is_set:
+            if sys.platform == "win32":
+                raise CommandRefused(describe_linux_requirement(flag))
+            return True
+    # The system libraries of macOS can crash in a forked process.
+    return sys.platform == "linux" and not is_embedded
+
+
+def _run(
+    options: WorkOptions, names: dict[str, str], command: str | None, heartbeat: Heartbeat
+) -> int:
+    argv = _parse_command(command) if command is not None else []
+    functions = {tube: _load_function(name) for tube, name in names.items()}
+    # Configure logging after the import, so that the module's own configuration takes precedence.
+    logging.basicConfig(
+        level=logging.INFO,
+        stream=sys.stderr,
+        format="%(asctime)s %(name)s[%(process)d]: %(message)s",
+    )
+    for logger in ("raftd.work", "raftd.client"):  # the client logs the errors of job callbacks
+        logging.getLogger(logger).addFilter(sanitize_traceback)
+
+    def end(status: int, has_stuck_calls: bool) -> int:
+        # A normal exit waits for thread pools, and for tasks that ignore their cancellation.
+        if status:
+            exit_now(status)
+        if has_stuck_calls:
+            exit_later(_EXIT_TIMEOUT_S, status)
+        return status
+
+    if not all(map(is_async, functions.values())):
+        from raftd.work.threads import Threads
+
+        threads = Threads(options, functions, heartbeat)
+        return end(threads.run(), threads.has_stuck_calls)
+    import asyncio
+
+    from raftd.work.commands.runner import CommandRunner
+    from raftd.work.tasks import Tasks
+
+    tasks = Tasks(options, heartbeat)
+    if argv:
+        functions = dict.fromkeys(options.tubes, CommandRunner(argv, tasks.policies))
+    with asyncio.Runner() as runner:
+        return end(runner.run(tasks.run(functions)), tasks.has_stuck_calls)
+
+
+def _parse_command(text: str) -> list[str]:
+    try:
+        argv = shlex.split(text)
+    except ValueError as error:
+        raise click.UsageError(f"cannot parse --exec {text!r}: {error}") from None
+    if not argv or shutil.which(argv[0]) is None:
+        raise click.UsageError(f"--exec {text!r}: command not found")
+    return argv
+
+
+def _load_function(name: str) -> Any:
+    module, colon, path = name.partition(":")
+    if not (module and colon and path):
+        raise click.UsageError(
+            f"invalid function {name!r}: expected MODULE:FUNCTION, such as tasks:send_mail"
+        )
+    sys.path.insert(0, "")
+    try:
+        function = attrgetter(path)(importlib.import_module(module))
+    except ModuleNotFoundError as error:
+        raise click.UsageError(f"cannot import {name!r}: no module named {error.name!r}") from None
+    except AttributeError as error:
+        raise click.UsageError(f"cannot load function {name!r}: {error}") from None
+    if not callable(function):
+        raise click.UsageError(f"{name!r} is not a function")
+    return function
