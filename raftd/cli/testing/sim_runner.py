@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -48,14 +47,8 @@ def run_seed(seed: int, mutant: str | None = None, has_slots: bool = False) -> S
 
 
 def _run_plan(plan: SimPlan, mutant: str | None) -> SeedOutcome:
-    gc.disable()  # garbage collection would take about 14% of the run time
-    try:
-        with apply_mutant(mutant):
-            return SeedRun(plan.options, plan.events).run()
-    finally:
-        gc.collect(0)  # all objects of the run are still in the youngest generation
-        gc.collect(1)  # tubes become unreachable only when their jobs have been freed
-        gc.enable()
+    with apply_mutant(mutant):
+        return SeedRun(plan.options, plan.events).run()
 
 
 def find_detecting_seed(mutant: str, max_seeds: int) -> tuple[int, SeedOutcome | None]:
