@@ -14,7 +14,7 @@ The operations that change a job's state are listed in `handlers/transitions.py`
                                      buried ──┘◀──────── bury ─────────┘
 
 Queues are `SortedPages` of jobs or plain tuples. Jobs are not tracked by the garbage collector,
-which would otherwise scan up to a million of them.
+so they must not stay in a reference cycle (`server/runtime/garbage_collector.py`).
 """
 
 from __future__ import annotations

@@ -190,7 +190,7 @@ class Queue:
         self.replies: list[AddressedReply] = []
 
     def __del__(self) -> None:
-        """Break the cycles between tubes and jobs, which the garbage collector cannot see."""
+        """Break the cycles between tubes and jobs (`server/runtime/garbage_collector.py`)."""
         for tube in self.tubes.values():
             del tube.ungrouped
 

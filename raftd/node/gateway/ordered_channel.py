@@ -225,7 +225,7 @@ class CommandQueue(ABC):
 
     def _drop(self) -> None:
         self._advance(ChannelState.CLOSED)
-        # Break the reference cycle with the owner, so that both are freed immediately.
+        # Break the reference cycle with the owner (`server/runtime/garbage_collector.py`).
         self.on_lost = _ignore
         self.queued.clear()
         self._count_bytes(-self.pending_bytes)

@@ -59,7 +59,7 @@ class _Run(NamedTuple):
 
 
 class _Row(msgspec.Struct, gc=False):
-    """A stored event. Unlike tuples, rows do not lengthen garbage collections.
+    """A stored event. Unlike a tuple, a row is untracked (`server/runtime/garbage_collector.py`).
 
     `number` and `job` are relative to the position, so the events of a run of jobs share one row.
     """

@@ -1,15 +1,33 @@
 """Garbage collection without long pauses.
 
-A full collection visits every object. With a million jobs it stops the process for half a second,
-which is longer than an election timeout, and any client could trigger it. Automatic full
-collections are therefore disabled. Instead, `CycleCollector` collects once a minute, unless the
-queue has grown substantially. If the queue is large, it then excludes all existing objects from
-later collections (`gc.freeze`), so that the next collection is short. For the same reason, it
-collects earlier if many jobs of a large queue are new.
+Reference counting frees almost all objects of a node. Python's collector is needed only for cycles,
+but it stops the process while it visits every tracked object and the items of every container. In a
+large queue, that can exceed an election timeout, and any client could trigger it. Therefore:
 
-Frozen objects are still freed by reference counting, but cycles among them are never collected.
-Client connections and the state of the queue must therefore not be part of a reference cycle once
-they are discarded (`tests/server/runtime/test_garbage_collector.py`).
+1. Jobs, their records and messages are structs with `gc=False`. The collector does not track them,
+   so they trigger no collections, and each is 16 bytes smaller. It still visits the containers
+   that hold them, and all tubes and sessions.
+2. Automatic full collections are disabled. `CycleCollector` collects once a minute instead.
+3. Objects that are likely to stay are excluded from later collections (`gc.freeze`): the modules at
+   startup, and all objects after each collection while the queue is large. A collection then visits
+   only the objects that are new. `Queue.items` estimates their number.
+4. If the queue has grown substantially or was replaced by a snapshot, even that would take too
+   long, so the new objects are frozen without a collection.
+5. Deleted jobs hide the number of new jobs from `Queue.items`. A large queue is therefore also
+   collected whenever it has received many jobs.
+6. The young generations are collected by time, and at a higher threshold than Python's default.
+
+In return, the collector finds no cycle that includes an untracked or a frozen object. The code must
+break such cycles itself:
+
+- A tube holds its ready jobs, and each job refers to its tube. `Queue.__del__` breaks these cycles
+  when a queue is discarded. A running node first clears a replaced queue in steps
+  (`jobs/snapshot/disposal.py`), which also separates tubes from their waiting sessions.
+- Any other struct with `gc=False` must not be reachable from the objects that it refers to.
+- A connection or an HTTP request can be frozen while it is open, so it drops its references when it
+  ends (`tests/server/runtime/test_garbage_collector.py`).
+
+The child process that writes a snapshot disables the collector altogether (`snapshot_fork.py`).
 """
 
 from __future__ import annotations

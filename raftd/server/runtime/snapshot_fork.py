@@ -182,6 +182,7 @@ class ForkSnapshotWriter:
                 os._exit(1)  # the parent has already exited
             with suppress(OSError), open("/proc/self/oom_score_adj", "wb", buffering=0) as score:
                 score.write(_OOM_SCORE_ADJ)
+            # A finalizer of inherited garbage could close a descriptor that is reused below.
             gc.disable()
             null = os.open(os.devnull, os.O_RDWR)
             for descriptor in range(3):

@@ -4,6 +4,7 @@ cycles."""
 from __future__ import annotations
 
 import gc
+import sys
 import weakref
 from types import SimpleNamespace
 
@@ -12,6 +13,7 @@ from twisted.internet.task import Clock
 
 from raftd.server.runtime.garbage_collector import CycleCollector
 from raftd.web.http.exchange import Exchange
+from tests.jobs import harness as jobs
 from tests.server.harness import Listeners
 from tests.web.harness import PUT, create_listener
 
@@ -76,6 +78,16 @@ def test_young_objects_are_collected_periodically(monkeypatch):
         collector.collect_young()
         clock.advance(0.125)
     assert collected.take_calls() == ["collect"] * 5
+
+
+def test_discarded_queue_frees_its_ready_jobs():
+    queue = jobs.Queue()
+    queue.do(jobs.put(body=b"a body"))
+    body = queue.machine.jobs[1].body
+    references = sys.getrefcount(body)
+    del queue
+    gc.collect()
+    assert sys.getrefcount(body) == references - 1
 
 
 @pytest.mark.parametrize("ending", ["hangs up", "quits", "is lost"])
