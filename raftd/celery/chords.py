@@ -5,13 +5,13 @@ twice counts once. The member that completes the set claims the chord, sends the
 marks the chord as ended. If its worker fails in between, the member is redelivered, finds its own
 claim, and sends the callback again with the same idempotency key.
 
-All values of an unfinished chord are pinned, so that the cluster does not evict them.
+All values of an unfinished chord are pinned, so that the cluster does not evict them. The key names
+the store of the members, and therefore outlasts evictions too.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
-from uuid import uuid4
 
 from raftd.client import Client
 from raftd.client.brokers.store import ResultStore
@@ -76,7 +76,7 @@ class ChordState:
         # Count first: a member extends the chord before it finishes.
         count, size = self._members.count_and_get(self._values, self._size_key)
         if size is not None and count >= int(size) and count >= int(size) + self._added.count():
-            own_claim = f"{uuid4()} {member}".encode()
+            own_claim = f"{self._members.create_idempotency_key()} {member}".encode()
             self._values.add(self._claim_key, own_claim, self._ttl_s, is_pinned=True)
         elif size is not None:
             return None
@@ -92,6 +92,8 @@ class ChordState:
 
     def end(self) -> None:
         """Record that the callback has been sent or has failed."""
+        # The mark can be evicted. Without the size, no member can claim the chord again.
+        self._values.delete(self._size_key)
         self._values.set(self._claim_key, _ENDED, _ENDED_S)
         self._remove()
 

@@ -31,6 +31,7 @@ from raftd.client import (
 from raftd.client.brokers.attempts import current_attempt, persist, publish
 from raftd.client.brokers.bounded import bound_outside_worker
 from raftd.client.brokers.reports import STARTED, AttemptReport, delete_reported
+from raftd.client.brokers.store_names import to_key_prefix
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
     REFUSED_RETRY_S,
@@ -170,6 +171,7 @@ class Channel(virtual.Channel):
         move_options_to_headers(message)
         # kombu retries a publish with the same properties. The key prevents a duplicate.
         key = message["properties"].setdefault("raftd_key", token_hex(16))
+        prefix = to_key_prefix(key)
         # The tasks of a chord's callback share a key.
         key = [
             key,
@@ -192,7 +194,7 @@ class Channel(virtual.Channel):
                 only_existing=bool(exchange) or is_rpc_result(message, routing_key),
                 ttr=TASK_TTR_S,
                 priority=to_priority(-level if self.reverse_priority else level),
-                key=blake2b(f"{key} {tubes[start]}".encode(), digest_size=16).hexdigest(),
+                key=prefix + blake2b(f"{key} {tubes[start]}".encode(), digest_size=16).hexdigest(),
                 **job_options,
             )
             if id is not None and len(tubes) == 1:

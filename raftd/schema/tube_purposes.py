@@ -28,6 +28,14 @@ def is_chord_tube(tube: str) -> bool:
     return tube.startswith(RESULT_TUBE_PREFIX) and _CHORD in tube
 
 
+def find_tube_of_key(key: str) -> str:
+    """Return the result tube that an idempotency key of the form `TUBE/…` names, or "".
+
+    While that tube exists, the key is the last of its owner's kept data to be evicted.
+    """
+    return key.rpartition("/")[0] if key.startswith(RESULT_TUBE_PREFIX) else ""
+
+
 def is_needed_by_chord(tube: str, key: str, body_bytes: int) -> bool:
     """Return whether to pin a value from a client that does not set `Put.is_pinned`.
 

@@ -19,8 +19,8 @@ from raftd.client.brokers import store  # noqa: E402
 from raftd.client.brokers.attempts import TaskAttempt, current_attempt  # noqa: E402
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
 from raftd.client.core.session import Core  # noqa: E402
-from raftd.testing.local_cluster import wait_for  # noqa: E402
-from tests.client.harness import record_puts, reject_operations  # noqa: E402
+from raftd.testing.local_cluster import LocalCluster, wait_for  # noqa: E402
+from tests.client.harness import record_puts, reject_operations, url  # noqa: E402
 from tests.frameworks.harness import evict_values  # noqa: E402
 
 WAIT_S = 20
@@ -158,6 +158,26 @@ def test_callback_is_sent_once_if_the_last_worker_is_killed(app, step, tasks):
         finish(app, last)
     finish(app, first, last)
     assert [request.args for request in take_requests(app)] == [[[0, 1]]] * tasks
+
+
+@pytest.mark.parametrize("step", ["end", "_remove"])
+def test_callback_is_sent_once_if_kept_data_is_evicted_before_the_redelivery(tmp_path, step):
+    previous = celery.current_app._get_current_object()
+    with LocalCluster(tmp_path, 1, max_memory_bytes=1 << 20) as cluster:
+        cluster.leader()
+        with celery.Celery(broker=url(cluster), backend=url(cluster)) as app:
+            _, (first, last) = start_chord(app, 2)
+            finish(app, first)
+            with patch.object(ChordState, step, side_effect=Killed), pytest.raises(Killed):
+                finish(app, last)
+            values = app.backend._values
+            values.set("oldest", b"", None)
+            while values.get("oldest") is not None:
+                for _ in range(100):
+                    values.add(str(uuid4()), bytes(500), None)
+            finish(app, last)
+            assert [request.args for request in take_requests(app)] == [[[0, 1]]]
+    previous.set_current()
 
 
 @pytest.mark.parametrize(("is_redelivered", "callbacks"), [(False, 2), (True, 1)])

@@ -238,6 +238,29 @@ def test_the_user_who_holds_most_loses_their_oldest_data():
     assert waited.error.startswith("the result is gone")
 
 
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_key_is_not_evicted_while_the_tube_that_it_names_exists(has_ended):
+    queue, tube = Tenants(), "results;chord"
+    member = queue.perform(value("member", tube=tube, is_pinned=True)).first
+    first = queue.finish(b"", key=f"{tube}/callback")
+    if has_ended:
+        queue.perform(o.Delete([(member, 0)]))
+    for number in range(300):
+        queue.finish(bytes(1_000), key=f"key {number}")
+        queue.later(1)
+    queue.restart()
+    assert (queue.put(key=f"{tube}/callback") == r.InsertedMany(first, 1, True)) != has_ended
+
+
+def test_keys_that_name_a_tube_stay_within_the_share_of_kept_data():
+    queue = Tenants()
+    queue.perform(value("member", tube="results;chord", is_pinned=True))
+    for number in range(300):
+        queue.finish(b"", key=f"results;chord/{number}")
+        queue.later(1)
+    assert LIMIT * 0.45 < queue.machine.kept.size_bytes <= LIMIT / 2
+
+
 def test_one_user_does_not_evict_the_outcomes_of_another(monkeypatch):
     monkeypatch.setattr(endings, "MIN_ENDINGS", 20)
     queue = Tenants()

@@ -29,6 +29,7 @@ from itertools import islice
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any
+from uuid import uuid4
 
 from raftd.client.brokers.batches import BATCH_SIZE, call_all
 from raftd.client.brokers.links import Ending, ResultLinks
@@ -155,6 +156,10 @@ class ResultStore:
     def _remove(self, unique: str) -> None:
         if (job := self._client.peek(tube=self._tube, unique=unique)) is not None:
             self._client.delete_many([job.id])
+
+    def create_idempotency_key(self) -> str:
+        """Return a new key for a put. The cluster evicts it last while this store has a value."""
+        return f"{self._tube}/{uuid4().hex}"
 
     def count(self) -> int:
         """Return the number of values in a store that has no waiting readers."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from raftd.limits import MAX_UNIQUE_KEY_LENGTH
-from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
+from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, find_tube_of_key
 from raftd.wire.line import is_tube_name
 
 #: The delay of the store's jobs: a hundred years.
@@ -25,6 +25,12 @@ def to_nested_name(name: str, part: str) -> str:
     """Return the name of a store whose tube matches the grants for `results;NAME;*`."""
     nested = f"{name};{part}"
     return nested if is_tube_name(RESULT_TUBE_PREFIX + nested) else f"{name};{_digest(part)}"
+
+
+def to_key_prefix(key: str) -> str:
+    """Return the part of an idempotency key that ties it to a store. Derived keys keep it."""
+    tube = find_tube_of_key(key)
+    return tube and f"{tube}/"
 
 
 def to_unique(key: str, kind: str = "value") -> str:

@@ -14,10 +14,13 @@ from raftd.jobs.policies import memory
 from raftd.jobs.state import Queue
 from raftd.schema.commands import DiskSpace, LowMemory, MemoryLimit
 from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.tube_purposes import find_tube_of_key
 
 #: Number of kept items that an entry removes, unless it has added more. The leader appends further
 #: entries for the rest.
 MAX_REMOVALS = 500
+#: Number of idempotency keys that an entry renews instead of evicting them.
+MAX_RENEWALS = 500
 
 
 def set_memory_limit(queue: Queue, limit: MemoryLimit) -> None:
@@ -159,20 +162,38 @@ def _evict(queue: Queue, removals: int, before_bytes: int) -> None:
     kept, share_bytes = queue.kept, _find_share(queue)
     owners = [(-_weigh(queue, holding), owner) for owner, holding in kept.holdings.items()]
     heapify(owners)
+    renewals = MAX_RENEWALS
     while _weigh(queue, kept) > share_bytes and (removals > 0 or kept.size_bytes > before_bytes):
-        removals -= 1
         _, owner = heappop(owners)
-        holding = kept.holdings[owner]
-        _evict_oldest(queue, holding)
-        if holding.size_bytes:
+        if _evict_oldest(queue, kept.holdings[owner], can_renew=renewals > 0):
+            removals -= 1
+        else:
+            renewals -= 1
+        if (holding := kept.holdings.get(owner)) is not None:
             heappush(owners, (-_weigh(queue, holding), owner))
 
 
-def _evict_oldest(queue: Queue, holding: Holding) -> None:
+def _renew(queue: Queue, key: str) -> bool:
+    """Make a key the newest of the kept data if its tube exists. Return whether it has changed.
+
+    If a worker dies while it sends a chord's callback, only this key prevents a second callback.
+    """
+    used = queue.keys.find(key, queue.now_ms)
+    tube = find_tube_of_key(key.rpartition("\n")[2])
+    if used is None or used.time_ms == queue.now_ms or tube not in queue.tubes:
+        return False
+    queue.keys.add(key, used._replace(time_ms=queue.now_ms))
+    return True
+
+
+def _evict_oldest(queue: Queue, holding: Holding, can_renew: bool) -> bool:
+    """Evict the oldest item. Return False if it is a key that was renewed instead."""
     key, result, id = (items.min() for items in holding.items.values())
     value = cast(Value, queue.jobs[id]) if id is not None else None
     oldest_ms = min(item[0] for item in (key, result, value and (value.created_ms,)) if item)
     if key is not None and key[0] == oldest_ms:
+        if can_renew and _renew(queue, key[1]):
+            return False
         queue.kept.evicted["key"] += queue.keys.find(key[1], queue.now_ms) is not None
         queue.keys.forget(key[1])
     elif result is not None and result[0] == oldest_ms:
@@ -182,3 +203,4 @@ def _evict_oldest(queue: Queue, holding: Holding) -> None:
     elif value is not None:
         queue.kept.evicted["value"] += queue.now_ms < value.deadline_ms
         values.evict(queue, value)
+    return True

@@ -163,7 +163,7 @@ class SimSession:
                     operations.Put(
                         tube,
                         new[:1] if unique else new,
-                        f"key {x % 30}" if x % 4 == 0 else "",
+                        f"{'key ' if x % 8 else 'results;sim/'}{x % 30}" if x % 4 == 0 else "",
                         unique=unique,
                         ttl_ms=_TTRS_MS[x % 4] if y % 7 == 0 else 0,
                         copy_to=(_REPLIES, "dead")[: 1 + x % 2]

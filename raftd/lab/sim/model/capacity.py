@@ -281,6 +281,11 @@ def _remove_outdated(model: Model) -> None:
     model.keys = [row for row in model.keys if model.now_ms - row[1] < _KEY_WINDOW_MS]
 
 
+def _names_result_tube(model: Model, key: str) -> bool:
+    tube = key.split("\n")[-1].rpartition("/")[0]
+    return tube.startswith("results;") and tube in model.tubes()
+
+
 def _evict(model: Model, share: int) -> None:
     """Evict the oldest item of the owner who holds most, until the rest fits in `share`."""
     while True:
@@ -291,7 +296,12 @@ def _evict(model: Model, share: int) -> None:
         if sum(held.values()) <= share:
             return
         largest = min(held, key=lambda owner: (-held[owner], owner))
-        _, _, kind, name, _, _ = min(item for item in items if item[0] == largest)
+        _, time_ms, kind, name, _, _ = min(item for item in items if item[0] == largest)
+        if kind == 0 and time_ms < model.now_ms and _names_result_tube(model, name):
+            (row,) = (row for row in model.keys if row[0] == name)
+            model.keys.remove(row)
+            model.keys.append((name, model.now_ms, row[2], row[3]))
+            continue
         model.evicted[kind] += 1
         if kind == 0:
             model.keys = [row for row in model.keys if row[0] != name]

@@ -26,6 +26,11 @@ def _kept_data_is_never_evicted(original: Any) -> Any:
     return lambda queue: 1 << 60
 
 
+@mutant("the key of a chord's callback is evicted", upkeep, "_renew")
+def _key_of_callback_is_evicted(original: Any) -> Any:
+    return lambda queue, key: False
+
+
 @mutant("headers cost nothing", Cost, "add_put")
 def _headers_cost_nothing(original: Any) -> Any:
     def add_put(cost: Cost, queue: Queue, put: Put, tubes: Any) -> None:
