@@ -10,6 +10,7 @@ from raftd.jobs.capacity import admission, upkeep, values
 from raftd.jobs.capacity.costs import Cost
 from raftd.jobs.capacity.space import Space
 from raftd.jobs.state import Queue
+from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.schema.operations import Put
 
@@ -26,7 +27,14 @@ def _kept_data_is_never_evicted(original: Any) -> Any:
     return lambda queue: 1 << 60
 
 
-@mutant("the key of a chord's callback is evicted", upkeep, "_renew")
+@mutant(
+    "the key of a chord's callback is evicted",
+    upkeep,
+    "_renew",
+    focus=Focus(
+        {**SESSION_WORK, "session put": 120, "session workflow": 60}, {"max_memory_bytes": 20_000}
+    ),
+)
 def _key_of_callback_is_evicted(original: Any) -> Any:
     return lambda queue, key: False
 
