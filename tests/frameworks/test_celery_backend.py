@@ -76,11 +76,16 @@ def test_result_and_chord_member_need_few_round_trips(app):
         assert single.call_count + batch.call_count == expected
 
 
+def refuse_wait(core, job, now_s, until_s, deadline_s, done):
+    done(Refused("the cluster has an older feature level"))
+
+
 def test_success_wakes_readers_that_an_earlier_try_has_left_waiting(app, raftd):
     id = str(uuid4())
     signal = {"tube": "results;celery", "unique": f"signal celery-task-meta-{id}"}
-    with pytest.raises(celery.exceptions.TimeoutError):
+    with pytest.raises(celery.exceptions.TimeoutError), patch.object(Core, "wait", refuse_wait):
         app.AsyncResult(id).get(timeout=0.2)
+    assert raftd.peek(**signal)
     with patch.object(store.ResultStore, "announce", side_effect=Killed), pytest.raises(Killed):
         app.backend.mark_as_done(id, 1)
     app.backend.mark_as_done(id, 2)

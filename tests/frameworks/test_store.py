@@ -8,9 +8,10 @@ from uuid import uuid4
 
 import pytest
 
-from raftd.client import AsyncClient, TooLarge
+from raftd.client import AsyncClient, Refused, TooLarge
 from raftd.client.brokers import store as store_module
 from raftd.client.brokers.store import AsyncResultStore, ResultStore
+from raftd.client.calls import jobs as job_calls
 from raftd.testing.local_cluster import wait_for
 
 WAIT_S = 20  # less than the life of a signal
@@ -81,11 +82,40 @@ def test_wait_ends_after_its_timeout(store, raftd):
 
 def test_reader_outlasts_a_writer_that_fails_before_the_signal(store, monkeypatch):
     monkeypatch.setattr(store_module, "_SIGNAL_S", 0.02)
+    store.set("a", b"started", None, is_pinned=True)
+    with ThreadPoolExecutor() as pool:
+        waited = pool.submit(store.wait, "a", WAIT_S, is_done)
+        wait_for(lambda: store.count() == 2, WAIT_S)
+        monkeypatch.setattr(store, "_remove", lambda unique: None)
+        store.set("a", b"done", None)
+        assert waited.result() == b"done"
+
+
+@pytest.mark.parametrize("value", [b"", b"done", bytes(100_000)], ids=["empty", "small", "large"])
+def test_reader_waits_for_a_first_value_without_a_signal(store, raftd, value):
+    with ThreadPoolExecutor() as pool:
+        waited = pool.submit(store.wait, "a", WAIT_S)
+        wait_for(lambda: raftd.core._job_waits.active, WAIT_S)
+        store.add("b", b"other", None)
+        assert store.count() == 1
+        store.add("a", value, None)
+        assert waited.result() == value
+    assert store.count() == 2
+
+
+def test_reader_puts_a_signal_if_the_cluster_cannot_wait_for_values(store, raftd, monkeypatch):
+    store.get("a")  # connect
+    monkeypatch.setattr(raftd.core, "_level", 8)
     with ThreadPoolExecutor() as pool:
         waited = pool.submit(store.wait, "a", WAIT_S)
         wait_for(store.count, WAIT_S)
-        store.add("a", b"done", None)
+        store.set("a", b"done", None)
         assert waited.result() == b"done"
+
+
+def test_wait_for_an_oversized_key_is_rejected(raftd):
+    with pytest.raises(Refused, match="longer than 255"):
+        raftd._call(job_calls.wait_for_value("results;a", "a" * 256))
 
 
 def test_asyncio_store_has_the_same_values(node_url, store, name):

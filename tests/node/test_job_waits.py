@@ -1,11 +1,16 @@
-"""Waits for a job whose end this node has not seen as an event."""
+"""Waits for a job whose end this node has not seen as an event, and waits for values."""
 
 from __future__ import annotations
 
 import msgspec
 
 from raftd.lab.sim.cluster import SimCluster
+from raftd.node.gateway.job_waits import find_outcome
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema.tube_purposes import VALUE_DELAY_S
 from raftd.wire.client import Waited
+from tests.jobs.harness import Queue
 from tests.node.bodies.harness import SMALL, delete, put
 
 
@@ -47,3 +52,12 @@ def test_a_wait_can_be_cancelled_after_it_has_timed_out_on_a_stopped_node():
     cluster.run(200)
     node.job_waits.cancel(channel)
     assert not node.job_waits.by_job
+
+
+def test_a_wait_for_a_value_needs_the_right_to_read_its_tube():
+    queue, tube = Queue(), "results;celery"
+    job = o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, b"42")
+    assert find_outcome(queue.machine, (tube, "a"), queue.now, [tube]) == Waited("pending", tube)
+    queue.do(c.Perform(1, o.Put(tube, [job], unique=o.Unique("a"))))
+    assert find_outcome(queue.machine, (tube, "a"), queue.now, [tube]).result == b"42"
+    assert find_outcome(queue.machine, (tube, "a"), queue.now, []) == Waited("unknown")

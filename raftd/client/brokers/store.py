@@ -3,9 +3,10 @@
 A value is a job that never becomes ready. Its key is the job's unique key, and it expires with the
 job's time to live.
 
-To wait for a change, a reader puts a second unique job, the signal, reads the value again, and
-waits for the end of the signal. A writer stores the value, and then deletes the signal if there is
-one. Either the reader sees the value, or the writer sees the signal. If the writer fails between
+A reader waits for a key's first value at its node, which needs no log entry. To wait for a later
+change, or below feature level 9, it puts a second unique job, the signal, reads the value again,
+and waits for the end of the signal. A writer stores the value, and then deletes the signal if there
+is one. Either the reader sees the value, or the writer sees the signal. If the writer fails between
 its two steps, the signal expires.
 
 The cluster evicts the oldest values and signals when it needs their memory, except for pinned
@@ -41,7 +42,7 @@ from raftd.client.core.requests import ignore
 from raftd.client.errors import CONNECTION_ERRORS, NotFound, RaftdError, ResultGone, TimedOut
 from raftd.client.results import JobInfo, UniquePutResult
 from raftd.schema.search import Search
-from raftd.wire.client import JobFound
+from raftd.wire.client import JobFound, Waited
 from raftd.wire.client import JobInfo as JobMessage
 
 if TYPE_CHECKING:
@@ -230,7 +231,7 @@ class ResultStore:
 
 
 class _Watch:
-    """The keys that a reader waits for. A key is unread, needs a signal, or waits for a signal."""
+    """The keys that a reader waits for. A key is unread, needs a signal, or has a wait."""
 
     def __init__(
         self, store: ResultStore, keys: Iterable[str], is_final: IsFinal, until_s: float
@@ -241,9 +242,10 @@ class _Watch:
         #: The last value of each key that is not final yet.
         self.values: dict[str, bytes | None] = dict.fromkeys(keys)
         self._unread = deque(self.values)
+        self._new = set(self.values)  # the keys that have not been read
         self._unsignalled: deque[str] = deque()
         self._waits: dict[str, Callable[[Any], None]] = {}
-        self._changed = self._client._new_queue()  # the keys whose waits have ended
+        self._changed = self._client._new_queue()  # the keys whose waits have ended, with values
         self._signal_s: dict[str, float] = {}  # the time of the last signal for an unchanged value
         self._search_interval_s = _FIRST_SEARCH_S
         self._search_s = monotonic() + _FIRST_SEARCH_S
@@ -256,12 +258,16 @@ class _Watch:
     def step(self, until_s: float) -> list[tuple[str, bytes | Ending]]:
         """Process one batch of keys, or wait for a change until `until_s`. Return the changes."""
         is_idle = not (self._unread or self._unsignalled)
+        changes: list[tuple[str, bytes | Ending]] = []
         with suppress(queue.Empty):
             wait_s = max(0, min(until_s, self._search_s) - monotonic()) if is_idle else 0
             while True:
-                if self._waits.pop(key := self._changed.get(timeout=wait_s), None):
+                key, value = self._changed.get(timeout=wait_s)
+                if self._waits.pop(key, None) and not self._accept(key, value, changes):
                     self._unread.append(key)
                 wait_s = 0
+        if changes:
+            return changes
         if self._unread:
             return self._read(self._unread, needs_signals=False)
         if self._unsignalled:
@@ -274,17 +280,31 @@ class _Watch:
         changes: list[tuple[str, bytes | Ending]] = []
         for key, value in zip(keys, self._store.get_many(keys, raise_if_evicted=True), strict=True):
             source.popleft()
-            if value is not None and value != self.values[key]:
-                self.values[key] = value
-                self._signal_s.pop(key, None)
-                changes.append((key, value))
-            if value is not None and self._is_final(value):
-                del self.values[key]
-            elif needs_signals:
-                self._start_wait(key, signals[key].id)
+            is_new = key in self._new
+            self._new.discard(key)
+            if self._accept(key, value, changes):
+                continue
+            if needs_signals:
+                self._start_wait(key, job_calls.wait(signals[key].id, None))
+            elif is_new and value is None:
+                self._start_wait(key, job_calls.wait_for_value(self._store._tube, to_unique(key)))
             else:
                 self._unsignalled.append(key)
         return changes
+
+    def _accept(
+        self, key: str, value: bytes | None, changes: list[tuple[str, bytes | Ending]]
+    ) -> bool:
+        """Add a value to `changes` if it has changed. Return whether it is final."""
+        if value is None:
+            return False
+        if value != self.values[key]:
+            self.values[key] = value
+            self._signal_s.pop(key, None)
+            changes.append((key, value))
+        if is_final := self._is_final(value):
+            del self.values[key]
+        return is_final
 
     def _put_signals(self, keys: list[str]) -> dict[str, UniquePutResult]:
         last_s = max(self._signal_s.get(key, -inf) for key in keys)
@@ -294,11 +314,14 @@ class _Watch:
         calls = [_put(self._store._tube, _signal(key), b"", _SIGNAL_S) for key in keys]
         return dict(zip(keys, self._store._call_all(calls), strict=True))
 
-    def _start_wait(self, key: str, signal: int) -> None:
-        # If the wait fails, the next read reports the cause.
-        self._waits[key] = done = lambda reply: self._changed.put(key)
+    def _start_wait(self, key: str, wait: Call[Any]) -> None:
+        def done(reply: object) -> None:
+            # Without a value, a read follows, which also reports the cause if the wait has failed.
+            self._changed.put((key, reply.result if isinstance(reply, Waited) else None))
+
+        self._waits[key] = done
         with self._client._lock:
-            self._client._start_call(job_calls.wait(signal, None), done)
+            self._client._start_call(wait, done)
 
     def _search(self) -> list[tuple[str, bytes | Ending]]:
         """Follow the links of the keys that have waited longest for this."""

@@ -24,7 +24,7 @@ import msgspec
 from raftd.client.core.link import Link
 from raftd.client.core.nodes import Nodes, Target
 from raftd.client.core.shortcut import Shortcut
-from raftd.client.core.waits import PendingWaits
+from raftd.client.core.waits import Awaited, PendingWaits
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import (
     Draining,
@@ -48,7 +48,13 @@ from raftd.limits import (
 )
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL, downgrade, required_level
+from raftd.schema.levels import (
+    FEATURE_LEVEL,
+    VERSION_0_3_LEVEL,
+    VERSION_0_4_LEVEL,
+    downgrade,
+    required_level,
+)
 from raftd.wire import client as w
 
 #: A function that receives the reply, or an error.
@@ -517,7 +523,9 @@ class Requests(ABC):
         if self.is_attached:
             self._link.write(self._downgrade(read.request), now_s)
 
-    def wait(self, job: int, now_s: float, until_s: float, deadline_s: float, done: Done) -> None:
+    def wait(
+        self, job: Awaited, now_s: float, until_s: float, deadline_s: float, done: Done
+    ) -> None:
         """Wait for the end of a job until `until_s`, or until `deadline_s` if no node replies."""
         if self.is_closed:
             done(Unreachable("the client is closed"))
@@ -607,12 +615,12 @@ class Requests(ABC):
             done(refusal)
 
     def _send_waits(self, now_s: float) -> None:
-        if self._level < w.WaitRequest.since:
-            for done in self._job_waits.remove_all():
+        if self._level < VERSION_0_4_LEVEL:
+            waits, has_waits = self._job_waits, self._level >= w.WaitRequest.since
+            for done in waits.remove_values() if has_waits else waits.remove_all():
                 done(Refused(_UPGRADE_NEEDED))
-            return
         for request in self._job_waits.take_requests(self._new_id, now_s):
-            self._link.write(request, now_s)
+            self._link.write(self._downgrade(request), now_s)
 
     def _send_now(self, operation: operations.Operation, now_s: float, done: Done) -> int:
         """Send an operation ahead of the queued operations, and return its id."""

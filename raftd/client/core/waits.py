@@ -29,10 +29,12 @@ _MAX_HELD = MAX_WAITS - _MAX_POLLS
 _LAST_REPLY_S = 1.0
 
 _Done = Callable[[Any], None]
+#: The id of a job, or the tube and the unique key of a value.
+Awaited = int | tuple[str, str]
 
 
 class _Wait(msgspec.Struct, eq=False):
-    job: int
+    job: Awaited
     #: Time at which the caller's timeout expires.
     until_s: float
     #: Time at which the wait fails if no node has replied.
@@ -56,7 +58,7 @@ class PendingWaits:
         self._polls: dict[int, _Wait] = {}
         self._silent_since_s = 0.0
 
-    def add(self, job: int, until_s: float, deadline_s: float, done: _Done) -> None:
+    def add(self, job: Awaited, until_s: float, deadline_s: float, done: _Done) -> None:
         self.active[done] = wait = _Wait(job, until_s, deadline_s, done)
         self._due.append(wait)
 
@@ -64,6 +66,13 @@ class PendingWaits:
         """End all waits, and return their callbacks."""
         callbacks = list(self.active)
         self.active.clear()
+        return callbacks
+
+    def remove_values(self) -> list[_Done]:
+        """End the waits for values, and return their callbacks."""
+        callbacks = [done for done, wait in self.active.items() if isinstance(wait.job, tuple)]
+        for done in callbacks:
+            del self.active[done]
         return callbacks
 
     def reconnected(self) -> None:
@@ -96,7 +105,8 @@ class PendingWaits:
                 id = new_id()
                 (self._held if has_room else self._polls)[id] = wait
                 slice_s = max(0.0, min(_SLICE_S, wait.until_s - now_s)) if has_room else 0.0
-                yield w.WaitRequest(id, wait.job, ceil(slice_s * 1000))
+                job, value = (0, wait.job) if isinstance(wait.job, tuple) else (wait.job, None)
+                yield w.WaitRequest(id, job, ceil(slice_s * 1000), value)
 
     def reply_received(self, id: int, reply: object, now_s: float) -> bool:
         """Handle a reply. Return False if it does not belong to a wait."""

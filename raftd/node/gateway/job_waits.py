@@ -1,4 +1,4 @@
-"""Clients that wait for the end of a job.
+"""Clients that wait for the end of a job, or for a value that a framework will store.
 
 A wait is not replicated. It starts with a linearizable read of the job's outcome. If the job has
 not ended, this node checks it again after each of its events. A client that loses its connection
@@ -7,14 +7,15 @@ repeats the wait on another node, which finds the outcome in `jobs/tracking/endi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from raftd.jobs.budget import LINE_STEPS, RESULT_BYTES_PER_STEP
+from raftd.jobs.capacity import values
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import JobState
+from raftd.jobs.model import JobState, Value
 from raftd.limits import MAX_WAIT_MS, MAX_WAITS
 from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.node.state import NodeState
@@ -23,12 +24,19 @@ from raftd.wire.client import Waited
 
 _RESULT_GONE = "the result is gone: it has expired, or was evicted at the memory limit"
 
+#: The id of a job, or the tube and the unique key of a value.
+Awaited = int | tuple[str, str]
 
-def find_outcome(machine: StateMachine, id: int, now_ms: int, readable: Container[str]) -> Waited:
+
+def find_outcome(
+    machine: StateMachine, id: Awaited, now_ms: int, readable: Container[str]
+) -> Waited:
     """Return the outcome of a job. It is unknown unless the job's tube is in `readable`.
 
     A buried job counts as dead, because it does not run again unless an operator kicks it.
     """
+    if isinstance(id, tuple):
+        return _find_value(machine, *id, now_ms) if id[0] in readable else Waited("unknown")
     if (job := machine.jobs.get(id)) is not None:
         record = machine.policy_record(job)
         if not record.dead_reason and job.state is JobState.BURIED:
@@ -55,10 +63,16 @@ def find_outcome(machine: StateMachine, id: int, now_ms: int, readable: Containe
     return found if found.tube in readable else Waited("unknown")
 
 
+def _find_value(machine: StateMachine, tube: str, key: str, now_ms: int) -> Waited:
+    if (value := values.find(machine, tube, key, now_ms)) is None:
+        return Waited("removed" if values.was_evicted(machine, tube, key) else "pending", tube)
+    return Waited("done", tube, result=value.body if isinstance(value.body, bytes) else None)
+
+
 @dataclass(slots=True, eq=False)
 class _JobWait:
     channel: OrderedChannel
-    job: int
+    job: Awaited
     get_readable: Callable[[], Container[str]]
     done: Done
     timer: Any = None
@@ -68,8 +82,8 @@ class JobWaits:
     """The waits of this node's clients. `call_later` runs a function as part of the node."""
 
     def __init__(self, node: NodeState, call_later: Callable[..., Any]) -> None:
-        #: The waits that have completed their read, by job id. The inner dicts are ordered sets.
-        self.by_job: dict[int, dict[_JobWait, None]] = {}
+        #: The waits that have completed their read. The inner dicts are ordered sets.
+        self.by_job: dict[Awaited, dict[_JobWait, None]] = {}
         self._by_channel: dict[OrderedChannel, dict[_JobWait, None]] = {}
         self._node = node
         self._call_later = call_later
@@ -79,7 +93,7 @@ class JobWaits:
     def wait(
         self,
         channel: OrderedChannel,
-        job: int,
+        job: Awaited,
         timeout_ms: int,
         get_readable: Callable[[], Container[str]],
         done: Done,
@@ -112,11 +126,20 @@ class JobWaits:
         if self._next_entry < events.first_complete_entry:  # a snapshot has skipped events
             ids = list(self.by_job)
         else:
-            ids = [id for id in events.job_ids(self._next_event, events.end) if id in self.by_job]
+            ids = list(self._find_changed())
         self._skip_events()
         for id in dict.fromkeys(ids):
             for wait in list(self.by_job.get(id, ())):
                 self._check(wait)
+
+    def _find_changed(self) -> Iterator[Awaited]:
+        events, jobs = self._node.job_events, self._node.machine.jobs
+        for id in events.job_ids(self._next_event, events.end):
+            if id in self.by_job:
+                yield id
+            job = jobs.get(id)
+            if type(job) is Value and (value := (job.tube.name, job.key.decode())) in self.by_job:
+                yield value
 
     def _skip_events(self) -> None:
         self._next_event = self._node.job_events.end

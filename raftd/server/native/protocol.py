@@ -18,6 +18,7 @@ from raftd.jobs.budget import CRON_STEPS, LONG_REPLY_STEPS
 from raftd.limits import (
     MAX_SEARCHED_BYTES,
     MAX_SILENCE_S,
+    MAX_UNIQUE_KEY_LENGTH,
     MAX_WAITING_RESERVES,
     MIN_SILENCE_S,
     UNTRUSTED_TEXT_CHARACTERS,
@@ -279,12 +280,16 @@ class ClientProtocol(HelloProtocol):
 
     def _wait_for_job(self, request: w.WaitRequest) -> None:
         """Start a wait. It can take a long time, so it is not counted as in flight."""
-        if self.node.machine.level < request.since:
+        if self.node.machine.level < required_level(request):
             self._reply_now(request.id, w.Failed(AdminOutcome.INVALID, _UPGRADE_NEEDED))
+            return
+        if request.value and max(map(len, request.value)) > MAX_UNIQUE_KEY_LENGTH:
+            text = f"the tube or the key is longer than {MAX_UNIQUE_KEY_LENGTH} characters"
+            self._reply_now(request.id, w.Failed(AdminOutcome.INVALID, text))
             return
         self.node.job_waits.wait(
             self.session,
-            request.job,
+            request.value or request.job,
             request.timeout_ms,
             lambda: self.permissions().readable,
             partial(self._send_answer, request.id),
@@ -602,7 +607,7 @@ def _needed_level(message: _Message) -> int:
         case w.ChangeAccessRequest():
             return ACCESS_LEVEL
         case w.WaitRequest():
-            return message.since
+            return required_level(message)
     return 0
 
 

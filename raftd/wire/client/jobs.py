@@ -201,12 +201,17 @@ class ResultFound(BaseMessage, frozen=True, tag=50):
 
 
 class WaitRequest(BaseRequest, frozen=True, tag=36):
-    """Wait up to `timeout_ms` (at most a minute) for a job to end. The reply is a `Waited`."""
+    """Wait up to `timeout_ms` (at most a minute) for a job to end. The reply is a `Waited`.
+
+    With `value`, the tube and the unique key of a framework's value, wait until that value exists.
+    The outcome is then "done", and the result is its body unless that is in a body file.
+    """
 
     since = 8
 
     job: int
     timeout_ms: int = 0
+    value: Annotated[tuple[str, str] | None, Since(9)] = None
 
 
 class Waited(BaseMessage, frozen=True, tag=62):
