@@ -32,7 +32,7 @@ def _kept_data_is_never_evicted(original: Any) -> Any:
     upkeep,
     "_renew",
     focus=Focus(
-        {**SESSION_WORK, "session put": 120, "session workflow": 60}, {"max_memory_bytes": 20_000}
+        {**dict.fromkeys(SESSION_WORK, 200), "session workflow": 100}, {"max_memory_bytes": 20_000}
     ),
 )
 def _key_of_callback_is_evicted(original: Any) -> Any:
