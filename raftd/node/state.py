@@ -9,8 +9,8 @@ from raftd.common.histogram import Histogram
 from raftd.errors import CorruptionError
 from raftd.jobs.budget import LoopBudgets
 from raftd.jobs.capacity import values
+from raftd.jobs.capacity.memory_estimate import estimate_bytes
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.policies.memory import estimate_bytes
 from raftd.jobs.snapshot.read import check_level, load
 from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES, MAX_OLD_RESULT_BYTES
 from raftd.node.config import NodeConfig

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from raftd.jobs.capacity import upkeep, values
-from raftd.jobs.policies.memory import estimate_bytes
+from raftd.jobs.capacity.memory_estimate import estimate_bytes
 from raftd.jobs.policies.records import read_unique_job
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.cli.cluster import status
-from raftd.jobs.policies.memory import estimate_bytes
+from raftd.jobs.capacity.memory_estimate import estimate_bytes
 from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import LIMITS
 from raftd.node.bodies.writer import BodyWriter

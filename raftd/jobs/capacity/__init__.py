@@ -8,6 +8,7 @@ from replicated data alone, after each entry, so all nodes take the same decisio
 3. Results, values and idempotency keys are kept for convenience. They never cause a rejection, and
    are evicted when they exceed their share.
 
-Read `sizes.py` and `space.py`, then `costs.py` and `admission.py`. `kept.py` records the owner and
-age of kept data, `values.py` stores the results of the frameworks, and `upkeep.py` ends each entry.
+Read `sizes.py`, `space.py` and `memory_estimate.py`, then `costs.py` and `admission.py`. `kept.py`
+records the owner and age of kept data, `values.py` stores the results of the frameworks, and
+`upkeep.py` ends each entry.
 """

@@ -6,11 +6,10 @@ from heapq import heapify, heappop, heappush
 from math import inf
 from typing import cast
 
-from raftd.jobs.capacity import sizes, values
+from raftd.jobs.capacity import memory_estimate, sizes, values
 from raftd.jobs.capacity.kept import Holding, Kept
 from raftd.jobs.capacity.space import DIAGNOSIS_DIVISOR, OUTCOMES_DIVISOR, SUFFICIENT_PERCENT
 from raftd.jobs.model import Value
-from raftd.jobs.policies import memory
 from raftd.jobs.state import Queue
 from raftd.schema.commands import DiskSpace, LowMemory, MemoryLimit
 from raftd.schema.levels import VERSION_0_4_LEVEL
@@ -38,7 +37,7 @@ def restore(queue: Queue) -> None:
     """Recompute the values that are derived from a loaded state."""
     if queue.level >= VERSION_0_4_LEVEL:
         _size_outcomes(queue)
-        memory.measure(queue)
+        memory_estimate.measure(queue)
         _plan_next(queue)
 
 
@@ -72,7 +71,7 @@ def end_entry(queue: Queue, kept_before_bytes: int) -> None:
     )
     while has_kept_data and removals and _remove_next_outdated(queue):
         removals -= 1
-    usage = memory.measure(queue)
+    usage = memory_estimate.measure(queue)
     if (
         usage.has_rejected
         or queue.low_memory.is_low
@@ -86,7 +85,7 @@ def end_entry(queue: Queue, kept_before_bytes: int) -> None:
         return
     if _weigh(queue, queue.kept) > _find_share(queue):
         _evict(queue, removals, kept_before_bytes)
-        memory.measure(queue)  # a tube may have lost its last value
+        memory_estimate.measure(queue)  # a tube may have lost its last value
     _plan_next(queue)
 
 

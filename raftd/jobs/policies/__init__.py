@@ -7,5 +7,5 @@ memory.
 Read `enforcement.py` for size limits, retries, expiry and dead letters, and then `records.py` for
 the per-job data. `results.py` retains the results of finished jobs, and `tube_expiry.py` tracks
 unused tubes. `defaults.py` applies the default priority and time to run. Rate limits are applied in
-`raftd/jobs/reservations.py`. `memory.py` estimates the size of the state for the memory limit.
+`raftd/jobs/reservations.py`.
 """

@@ -7,8 +7,8 @@ import tracemalloc
 
 import pytest
 
+from raftd.jobs.capacity.memory_estimate import estimate_bytes
 from raftd.jobs.model import StoredBody
-from raftd.jobs.policies.memory import estimate_bytes
 from raftd.jobs.snapshot import read
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.policies.memory import estimate_shared_bytes
+from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.lab.sim.checks import Violation, history
 from raftd.lab.sim.checks.damaged_jobs import check_damaged_jobs
 from raftd.lab.sim.checks.full_disks import check_full_disks
