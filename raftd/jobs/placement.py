@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from itertools import repeat
 
 from raftd.jobs import reservations
+from raftd.jobs.containers.side_tables import OptionRows
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import (
     BURIALS_PER_MS,
@@ -25,12 +26,11 @@ from raftd.jobs.model import (
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.endings import Ending
-from raftd.jobs.tracking.tables import JobDetails
 from raftd.jobs.workflows import dependencies, groups
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema import commands as c
 from raftd.schema.levels import REPLAYS_LEVEL, VERSION_0_3_LEVEL
-from raftd.schema.operations import NewJob, Plan, Put
+from raftd.schema.operations import NewJob, Put
 from raftd.schema.replies import JobOutcome
 
 #: Minimum time to run, as in beanstalkd.
@@ -125,19 +125,18 @@ def remove(
     if job.activity is not NO_ACTIVITY:
         queue.activities -= 1
     ended_in = tube.name
-    if queue.clients.errors:
-        queue.clients.remove_error(id)
-    if id in queue.policies.policy_records:
-        if origin := queue.policy_record(job).origin:
-            ended_in, outcome = origin, "dead"
-        records.job_removed(queue, job)
+    if queue.side_tables.totals.size_bytes:
+        if (record := queue.policies.policy_records.get(id)) is not None:
+            if record.origin:
+                ended_in, outcome = record.origin, "dead"
+            records.job_removed(queue, job)
+        queue.side_tables.job_removed(id)
     if outcome and queue.level >= VERSION_0_3_LEVEL:
         ending: Ending = "retained" if is_retained and outcome == "done" else outcome
         tracking.endings.add(id, ended_in, ending, owner)
     if type(job) is Value:
         queue.values.remove(job)
-    if tracking.details or tracking.cancelled:
-        tracking.remove_details(id)
+    if tracking.cancelled:
         tracking.cancelled.discard(id)
     size_bytes = len(job.body)
     tube.jobs -= 1
@@ -148,11 +147,6 @@ def remove(
 
 
 # -- new jobs -----------------------------------------------------------------------------------
-
-
-def to_details(put: Put | Plan | c.PutBack) -> JobDetails | None:
-    """Return the details for the jobs of a put or a schedule, or None if they have none."""
-    return JobDetails(put.headers, put.time_limit_ms) if put.headers or put.time_limit_ms else None
 
 
 def to_job(id: int, tube: Tube, new: Template, body: bytes, created_ms: int) -> Job:
@@ -168,7 +162,6 @@ def insert(
     bodies: Sequence[bytes],
     sessions: RunSessions,
     put: Put | None = None,
-    details: JobDetails | None = None,
     is_waiting: bool = False,
 ) -> int:
     """Create a run of jobs, which differ only in their bodies, and return the first id.
@@ -181,13 +174,14 @@ def insert(
     queue.last_id += count
     queue.total_jobs += count
     tube.total_jobs += count
-    is_bulk = count > 1 and not (new.delay_ms or details or is_waiting or _has_options(tube, put))
+    rows = queue.side_tables.to_rows(put) if put is not None else ()
+    is_bulk = count > 1 and not (new.delay_ms or rows or is_waiting or _has_options(tube, put))
     for index in range(count):
         job = to_job(first_id + index, tube, new, bodies[index], queue.now_ms)
         if is_bulk and not tube.waiters:
             _place_in_bulk(queue, job, bodies[index:], sessions[index:])
             break
-        place(queue, job, _PUT, sessions[index], put, details, is_waiting)
+        place(queue, job, _PUT, sessions[index], put, rows, is_waiting)
     return first_id
 
 
@@ -230,17 +224,17 @@ def place(
     event: JobEventKind,
     session: SessionKey | None,
     put: Put | None,
-    details: JobDetails | None,
+    rows: OptionRows,
     is_waiting: bool,
 ) -> None:
-    """Add a new job with the options of `put`, and put it into its queue.
+    """Add a new job with the options of `put` and their `rows`, and put it into its queue.
 
     With `is_waiting`, the job is delayed until `dependencies.end_wait` is called.
     """
     add(queue, job)
-    if details is not None:
-        queue.tracking.set_details(job.id, details)
     if put is not None:
+        for table, row in rows:
+            table[job.id] = row
         _apply_options(queue, job, put)
         if put.is_buried:
             groups.job_put_buried(queue, job)
@@ -278,8 +272,9 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
     ttr_ms = max(put.ttr_ms, _MIN_TTR_MS)
     job = Job(put.pri, put.id, tube, ttr_ms, put.body, queue.now_ms, NO_ACTIVITY)
     add(queue, job)
-    if (details := to_details(put)) is not None:
-        queue.tracking.set_details(job.id, details)
+    options = Put(put.tube, [], headers=put.headers, time_limit_ms=put.time_limit_ms)
+    for table, row in queue.side_tables.to_rows(options):
+        table[job.id] = row
     if put.ttl_ms:
         records.set_ttl(queue, job, put.ttl_ms)
     if put.group:

@@ -204,10 +204,10 @@ def reserve(queue: Queue, session: AnySession, job: Job, wait: Wait | None = Non
     policy = tube.policy
     if policy is not None and policy.rate:
         consume_rate_token(queue, tube)
-    can_have_limit = (policy is not None and policy.time_limit_ms) or queue.tracking.details
+    can_have_limit = (policy is not None and policy.time_limit_ms) or queue.tracking.details.count
     if can_have_limit and (wait is None or wait.starts_next_job):
         attempts.start_time_limit(queue, job)
-    if queue.policies.policy_records:
+    if queue.policies.policy_records.count:
         records.job_reserved(queue, job)
     queue.on_job_event(_RESERVED_EVENT, job, session.key)
 
@@ -221,7 +221,7 @@ def end_reservation(queue: Queue, job: Job) -> None:
     if job.tube.groups is not None:
         groups.reservation_ended(queue, job)
     queue.timers.remove((job.deadline_ms, _TTR, job.id))
-    if queue.tracking.attempts:
+    if queue.tracking.attempts.count:
         attempts.reservation_ended(queue, job)
     queue.clients.prefetched.discard(job.token)
     queue.access.holders.pop(job.id, None)

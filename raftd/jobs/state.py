@@ -7,11 +7,13 @@ from collections import OrderedDict, deque
 from raftd.jobs.auth.users import Access
 from raftd.jobs.bodies import Bodies
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
+from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.kept import Kept
 from raftd.jobs.capacity.space import Space, Usage
 from raftd.jobs.containers.id_table import IdTable
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.schedule_table import Schedules
+from raftd.jobs.containers.side_tables import SideTable, SideTables
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind, Timers
@@ -66,18 +68,23 @@ class MeasurementListener:
         """With `is_delete`, the report replaces the success of the deletion that follows."""
 
 
+class ErrorTable(SideTable[str]):
+    """The error from the last failed attempt of each job."""
+
+    def measure(self, row: str) -> tuple[int, int]:
+        return _ERROR_BYTES + text_bytes(row), 0
+
+
 class Clients:
     """Replicated state of all client sessions."""
 
-    def __init__(self) -> None:
+    def __init__(self, tables: SideTables) -> None:
         self.sessions: dict[int, ClientSession] = {}  # by number, in order of creation
         self.by_token: dict[bytes, ClientSession] = {}
         #: Disconnected sessions that are still in the tubes' wait queues, in order.
         self.detaching: dict[int, ClientSession] = {}
         self.last_number = 0
-        #: Error from the last failed attempt, by job id.
-        self.errors: dict[int, str] = {}
-        self.error_bytes = 0  # memory that `errors` uses
+        self.errors = ErrorTable(tables)
         #: Tokens of reserved jobs that the client had not started when the subscription ended.
         self.prefetched: set[int] = set()
 
@@ -85,28 +92,20 @@ class Clients:
         self.sessions[session.number] = session
         self.by_token[session.token] = session
 
-    def set_error(self, id: int, error: str) -> None:
-        self.remove_error(id)
-        self.errors[id] = error
-        self.error_bytes += _ERROR_BYTES + text_bytes(error)
-
-    def remove_error(self, id: int) -> None:
-        error = self.errors.pop(id, None)
-        if error is not None:
-            self.error_bytes -= _ERROR_BYTES + text_bytes(error)
-
 
 class Policies:
     """Replicated state of all policies."""
 
-    def __init__(self, kept: Kept) -> None:
+    def __init__(self, tables: SideTables, kept: Kept) -> None:
         #: Tubes with a policy, in the order in which they first received one.
         self.tubes: dict[str, Tube] = {}
         self.last_version = 0
         #: Records by job id. Most jobs have none.
-        self.policy_records: dict[int, PolicyRecord] = {}
+        self.policy_records: SideTable[PolicyRecord] = SideTable(
+            tables, sizes.POLICY_RECORD, has_own_removal=True
+        )
         #: Per-job time to live in milliseconds, by job id.
-        self.ttls: dict[int, int] = {}
+        self.ttls: SideTable[int] = SideTable(tables, sizes.TTL, is_from_put=True, weight=0)
         #: Jobs with a unique key, by tube and key.
         self.unique: dict[tuple[str, str], Job] = {}
         self.unique_key_bytes = 0  # total size of the keys in `policy_records`
@@ -142,10 +141,11 @@ class Queue:
         self.kept = Kept()
         self.keys = IdempotencyKeys(self.kept)
         self.values = Values(self.kept)
-        self.clients = Clients()
-        self.policies = Policies(self.kept)
-        self.tracking = Tracking()
-        self.workflows = Workflows()
+        self.side_tables = SideTables()
+        self.clients = Clients(self.side_tables)
+        self.policies = Policies(self.side_tables, self.kept)
+        self.tracking = Tracking(self.side_tables)
+        self.workflows = Workflows(self.side_tables)
         self.schedules = Schedules()
         self.access = Access()
         #: Listeners for job events and measurements. Not part of the state.
@@ -197,15 +197,11 @@ class Queue:
     @property
     def items(self) -> int:
         """Approximate state size in job equivalents. A tube or session counts as twelve jobs."""
-        policies = self.policies
         records = (
-            len(self.keys.used)
-            + len(self.clients.errors)
-            + len(policies.policy_records)
-            + len(policies.finished.jobs)
-            + len(self.tracking.details)
-            + len(self.workflows.members)
-            + 4 * (self.workflows.group_count + len(self.workflows.parents))
+            self.side_tables.items
+            + len(self.keys.used)
+            + len(self.policies.finished.jobs)
+            + 4 * self.workflows.group_count
         )
         tables = len(self.tubes) + self.watches + len(self.clients.sessions)
         return len(self.jobs) + records + 12 * tables
@@ -259,7 +255,7 @@ class Queue:
 
     def policy_record(self, job: Job) -> PolicyRecord:
         """Return the job's policy record. The caller must not modify it."""
-        return self.policies.policy_records.get(job.id, NO_POLICY_RECORD)
+        return self.policies.policy_records.get(job.id) or NO_POLICY_RECORD
 
     def attempts(self, job: Job) -> int:
         """Return the number of failed attempts since the last reset."""
@@ -268,10 +264,10 @@ class Queue:
     def store_error(self, id: int, error: str) -> None:
         """Replace the job's last error, or remove it if memory is too low for the new error."""
         if error:
-            clients = self.clients
-            clients.set_error(id, error[:MAX_ERROR_LENGTH])
-            if self.is_memory_low and clients.error_bytes > self.low_memory.max_error_bytes:
-                clients.remove_error(id)
+            errors = self.clients.errors
+            errors[id] = error[:MAX_ERROR_LENGTH]
+            if self.is_memory_low and errors.size_bytes > self.low_memory.max_error_bytes:
+                del errors[id]
 
     # -- tubes --------------------------------------------------------------------------------
 

@@ -234,7 +234,7 @@ class Topics:
             job = machine.jobs.get(jobs[0].id)
             if job is None:  # another client deleted it in the same log entry
                 raise _Failed(503)
-            expiry = machine.policies.ttls.get(job.id, 0), machine.policy_record(job).expires_ms
+            expiry = machine.policies.ttls.get(job.id) or 0, machine.policy_record(job).expires_ms
             details = machine.tracking.find_details(job.id)
             group = machine.workflows.find_group_name(job.id)
             parent = machine.workflows.parent_ids.get(job.id) or 0

@@ -63,7 +63,7 @@ class _Recorder:
         if job.id != self._id:
             return
         before = self.details
-        self.details = details = self._machine.tracking.details.get(job.id, before)
+        self.details = details = self._machine.tracking.details.get(job.id) or before
         parts = [_describe(kind, job, client)]
         if self._was_waiting and kind is JobEventKind.DELAY_EXPIRED:
             parts = ["wait ended", _describe_state(job), *self._describe_workflow()]

@@ -8,11 +8,10 @@ from operator import attrgetter
 from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.containers.text_size import header_bytes, text_bytes
+from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.value_table import value_bytes
 from raftd.jobs.model import Job, Value
 from raftd.jobs.state import Queue
-from raftd.jobs.tracking.tables import JobDetails
 from raftd.jobs.workflows import dependencies
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema.operations import Put
@@ -70,9 +69,10 @@ class Cost(Struct, gc=False):
         for tube in tubes:
             self.add_bodies(queue, tube, lengths, jobs[0].delay_ms if jobs else 0)
         text = memory = 0  # of each job
-        if put.headers or put.time_limit_ms:
-            text += header_bytes(put.headers)
-            memory += JobDetails(put.headers, put.time_limit_ms).put_bytes
+        for table in queue.side_tables.options:
+            if (row := table.to_row(put)) is not None:
+                text += table.count_text_bytes(row)
+                memory += table.measure(row)[1]
         if put.ttl_ms:
             memory += sizes.TTL + sizes.POLICY_RECORD
         if put.unique is not None:
@@ -130,7 +130,9 @@ class Cost(Struct, gc=False):
         size_bytes, workflows = len(job.body), queue.workflows
         self.memory_bytes -= sizes.JOB + sizes.of_body(size_bytes)
         self.disk_bytes -= size_bytes if size_bytes >= MIN_STORED_BODY_BYTES else 0
-        self.memory_bytes -= queue.tracking.find_details(job.id).put_bytes
+        for table in queue.side_tables.options:
+            if (row := table.get(job.id)) is not None:
+                self.memory_bytes -= table.measure(row)[1]
         if job.id in workflows.members:
             self.memory_bytes -= sizes.MEMBER
         if dependencies.find_result_reader(queue, job):

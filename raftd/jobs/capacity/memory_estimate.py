@@ -28,12 +28,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         other_bytes += len(gateway.sessions) * sizes.CONNECTION
     # This runs after each entry, so skip the tables that are empty.
     if queue.activities:
-        other_bytes += (
-            queue.activities * sizes.ACTIVITY
-            + counts.reserved * sizes.RESERVATION
-            + len(queue.tracking.attempts) * sizes.ATTEMPT
-            + clients.error_bytes
-        )
+        other_bytes += queue.activities * sizes.ACTIVITY + counts.reserved * sizes.RESERVATION
     if large_bytes:
         stored_bytes += (len(bodies.resident) + bodies.stored_jobs) * sizes.LARGE_BODY
     if counts.delayed:
@@ -42,29 +37,16 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         stored_bytes += count * (sizes.VALUE - sizes.JOB) + values.key_bytes
         stored_bytes -= values.evictable_bytes
         other_bytes += (counts.delayed - count) * sizes.TIMER
-    if policies.policy_records:
+    side_tables, workflows = queue.side_tables.totals, queue.workflows
+    if side_tables.size_bytes:
+        other_bytes += side_tables.size_bytes - side_tables.put_bytes
+        stored_bytes += side_tables.put_bytes + workflows.child_count * sizes.CHILD
+        stored_bytes += len(policies.unique) * sizes.UNIQUE_KEY + policies.unique_key_bytes
+    if workflows.group_count:
         stored_bytes += (
-            len(policies.unique) * sizes.UNIQUE_KEY
-            + policies.unique_key_bytes
-            + len(policies.ttls) * sizes.TTL
-        )
-        other_bytes += len(policies.policy_records) * sizes.POLICY_RECORD
-        other_bytes += queue.workflows.former_parent_ids.count * sizes.PENDING_CHILD
-    if queue.tracking.details:
-        tracking = queue.tracking
-        stored_bytes += tracking.put_bytes
-        other_bytes += len(tracking.details) * sizes.DETAILS + tracking.details_bytes
-        other_bytes -= tracking.put_bytes
-    workflows = queue.workflows
-    if workflows.group_count or workflows.parents.count or workflows.parent_ids.count:
-        stored_bytes += (
-            workflows.members.count * sizes.MEMBER
-            + workflows.group_count * sizes.GROUP
+            workflows.group_count * sizes.GROUP
             + workflows.group_name_bytes
             + min(len(queue.tubes), workflows.group_count) * sizes.TUBE_GROUPS
-            + workflows.parents.count * sizes.PARENT
-            + workflows.parent_ids.count * sizes.PENDING_CHILD
-            + workflows.child_count * sizes.CHILD
         )
     if policies.last_version:
         stored_bytes += len(policies.tubes) * sizes.POLICY + policies.finished.pinned_bytes

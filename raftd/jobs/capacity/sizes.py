@@ -38,8 +38,9 @@ SCHEDULE = 900
 USER = 500
 GRANT_OR_TOKEN = 300
 AUDIT_RECORD = 300
-#: The tables of kept data and outcomes while they are empty.
-EMPTY_TABLES = 1_500
+#: The side tables and the tables of kept data and outcomes while they are empty. Admission does not
+#: count them.
+EMPTY_TABLES = 4_400
 
 
 def of_body(size_bytes: int) -> int:

@@ -57,7 +57,7 @@ def restrict_growth(queue: Queue, limit_bytes: int) -> LowMemory:
     """Return the restrictions for a queue that has just reached `limit_bytes`."""
     allowance_bytes = limit_bytes // DIAGNOSIS_DIVISOR
     max_tubes = len(queue.tubes) + allowance_bytes // (sizes.TUBE + sizes.POLICY)
-    return LowMemory(True, max_tubes, queue.clients.error_bytes + allowance_bytes)
+    return LowMemory(True, max_tubes, queue.clients.errors.size_bytes + allowance_bytes)
 
 
 def end_entry(queue: Queue, kept_before_bytes: int) -> None:

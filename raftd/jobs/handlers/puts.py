@@ -104,13 +104,15 @@ def _check_parent(queue: Queue, session: AnySession, id: int) -> Refusal | None:
 
 
 def _insert_jobs(queue: Queue, session: AnySession, tube: Tube, put: o.Put) -> None:
-    details = placement.to_details(put)
-    runs = [put.jobs]
-    if len(put.jobs) != 1:
-        runs = [list(run) for _, run in groupby(put.jobs, _TEMPLATE)]
-    for run in runs:
+    is_waiting = put.open_ms > 0
+    if len(put.jobs) == 1:  # the common case, for which `groupby` is slow
+        new = put.jobs[0]
+        placement.insert(queue, tube, new, (new.body,), (session.key,), put, is_waiting)
+        return
+    for _, jobs in groupby(put.jobs, _TEMPLATE):
+        run = list(jobs)
         bodies, sessions = list(map(_BODY, run)), [session.key] * len(run)
-        placement.insert(queue, tube, run[0], bodies, sessions, put, details, put.open_ms > 0)
+        placement.insert(queue, tube, run[0], bodies, sessions, put, is_waiting)
     if not put.jobs:
         queue.drop_if_unused(tube)
 
@@ -181,10 +183,7 @@ def _put_replacing(
     if old is not None:
         records.free_unique_key(queue, old)
         queue.workflows.successors[old.id] = queue.last_id + 1
-    details = placement.to_details(put)
-    id = placement.insert(
-        queue, tube, new, [new.body], [session.key], put, details, old is not None
-    )
+    id = placement.insert(queue, tube, new, [new.body], [session.key], put, old is not None)
     return r.InsertedMany(id, 1, False)
 
 
@@ -208,8 +207,8 @@ def _replace(
     reservations.dequeue(queue, old)
     placement.remove(queue, old, None)
     job = placement.to_job(old.id, tube, new, new.body, old.created_ms)
-    details = placement.to_details(put)
-    placement.place(queue, job, JobEventKind.REPLACED, session.key, put, details, is_waiting)
+    rows = queue.side_tables.to_rows(put)
+    placement.place(queue, job, JobEventKind.REPLACED, session.key, put, rows, is_waiting)
     return r.InsertedMany(job.id, 1, True)
 
 

@@ -38,7 +38,7 @@ def is_selected(queue: Queue, selection: Selection, job: Job) -> bool:
     return (
         is_in_time
         and (not selection.origin or record.origin == selection.origin)
-        and selection.error in queue.clients.errors.get(job.id, "")
+        and selection.error in (queue.clients.errors.get(job.id) or "")
     )
 
 

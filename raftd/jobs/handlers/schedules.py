@@ -148,8 +148,7 @@ def _put(queue: Queue, schedule: Schedule, payer: User | None) -> admission.Reje
         return rejection
     tube = queue.tube(plan.tube)
     job = with_defaults(queue, schedule).plan.job
-    details = placement.to_details(plan)
-    schedule.last_job = placement.insert(queue, tube, job, [job.body], [None], details=details)
+    schedule.last_job = placement.insert(queue, tube, job, [job.body], [None], put)
     return None
 
 

@@ -14,7 +14,10 @@ from raftd.schema.policy import NO_POLICY, DeadReason
 
 
 def _get_or_create(queue: Queue, job: Job) -> PolicyRecord:
-    return queue.policies.policy_records.setdefault(job.id, PolicyRecord())
+    record = queue.policies.policy_records.get(job.id)
+    if record is None:
+        record = queue.policies.policy_records[job.id] = PolicyRecord()
+    return record
 
 
 def failed_attempts(queue: Queue, job: Job) -> int:
@@ -92,7 +95,7 @@ def set_ttl(queue: Queue, job: Job, ttl_ms: int) -> None:
 
 def find_ttl_ms(queue: Queue, job: Job) -> int:
     """Return the shorter of the job's and its tube's time to live, or 0 if neither is set."""
-    own_ms, tube_ms = queue.policies.ttls.get(job.id, 0), (job.tube.policy or NO_POLICY).ttl_ms
+    own_ms, tube_ms = queue.policies.ttls.get(job.id) or 0, (job.tube.policy or NO_POLICY).ttl_ms
     return min(own_ms, tube_ms) or own_ms or tube_ms
 
 
@@ -157,17 +160,15 @@ def job_removed(queue: Queue, job: Job) -> None:
     """Discard the policy record of a job that no longer exists."""
     cancel_expiry(queue, job)
     free_unique_key(queue, job)
-    queue.policies.ttls.pop(job.id, None)
-    if queue.workflows.former_parent_ids.count:
-        queue.workflows.former_parent_ids.pop(job.id, None)
-    record = queue.policies.policy_records.pop(job.id)
-    add_to_dead_count(queue, job.tube, -(record.dead_reason != ""))
+    record = queue.policies.policy_records.discard(job.id)
+    if record is not None and record.dead_reason:
+        add_to_dead_count(queue, job.tube, -1)
 
 
 def job_died(queue: Queue, job: Job, reason: DeadReason) -> None:
     """Record that `job` is dead."""
     queue.policies.died += 1
-    queue.policies.ttls.pop(job.id, None)  # it must not expire again as a dead letter
+    queue.policies.ttls.discard(job.id)  # it must not expire again as a dead letter
     cancel_expiry(queue, job)
     record = _get_or_create(queue, job)
     free_unique_key(queue, job, keep_key=True)

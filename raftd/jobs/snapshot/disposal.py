@@ -21,10 +21,8 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
     for holding in queue.kept.holdings.values():
         for items in holding.items.values():
             yield from items.clear_in_steps()
-    workflows = queue.workflows
-    for by_id in (workflows.members, workflows.parents, workflows.parent_ids):
-        yield from by_id.clear_in_steps()
-    yield from workflows.former_parent_ids.clear_in_steps()
+    for side_table in queue.side_tables.all:
+        yield from side_table.clear_in_steps()
     yield from queue.tube_names.clear_in_steps()
     # Tubes and their waiting sessions refer to each other.
     for tubes in _pop_in_steps(queue.tubes):
@@ -50,14 +48,10 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
         closing,
         queue.bodies.resident,
         queue.bodies.files,
-        policies.policy_records,
         policies.unique,
-        policies.ttls,
         policies.finished.jobs,
         queue.keys.used,
         *queue.values.by_tube.values(),
-        queue.tracking.details,
-        queue.tracking.attempts,
     ]
     for shard in queue.tracking.endings.shards:
         shard.clear()

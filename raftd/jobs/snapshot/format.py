@@ -238,6 +238,8 @@ class WaitingPiece(Piece, frozen=True, tag=21):
 class ErrorsPiece(Piece, frozen=True, tag=22):
     """Each job's last error: (job, error). Since feature level 3."""
 
+    table = "clients.errors"
+
     rows: list[tuple[int, str]]
 
 
@@ -267,6 +269,8 @@ class PolicyRecordsPiece(Piece, frozen=True, tag=25):
 
 class TimesToLivePiece(Piece, frozen=True, tag=36):
     """Jobs with their own time to live: (job, ttl_ms). Since feature level 7."""
+
+    table = "policies.ttls"
 
     rows: list[tuple[int, int]]
 
@@ -372,6 +376,7 @@ class DetailsPiece(Piece, frozen=True, tag=39):
     """Headers, time limits and failures: (job, details)."""
 
     since = 8
+    table = "tracking.details"
 
     rows: list[tuple[int, JobDetails]]
 
@@ -380,6 +385,7 @@ class AttemptsPiece(Piece, frozen=True, tag=40):
     """The attempts of reserved jobs: (job, state)."""
 
     since = 8
+    table = "tracking.attempts"
 
     rows: list[tuple[int, AttemptState]]
 
@@ -456,6 +462,7 @@ class ParentIdsPiece(Piece, frozen=True, tag=48):
     """Children that have not ended: (job, parent)."""
 
     since = 8
+    table = "workflows.parent_ids"
 
     rows: list[tuple[int, int]]
 
@@ -472,6 +479,7 @@ class FormerParentIdsPiece(Piece, frozen=True, tag=50):
     """Children that have died: (job, parent)."""
 
     since = 9
+    table = "workflows.former_parent_ids"
 
     rows: list[tuple[int, int]]
 
@@ -511,10 +519,20 @@ class ScheduleOwnersPiece(Piece, frozen=True, tag=56):
     rows: list[tuple[str, str]]
 
 
+#: The pieces whose `rows` are the items of a side table. `table` is the table's path in the queue.
+#: `dump` and `Loader` need no code for them, unless the rows have timers or indexes to restore.
+SideTablePiece = (
+    TimesToLivePiece
+    | DetailsPiece
+    | AttemptsPiece
+    | ErrorsPiece
+    | ParentIdsPiece
+    | FormerParentIdsPiece
+)
 CapacityPiece = SpacePiece | ValuesPiece | OwnedEndingsPiece | ScheduleOwnersPiece
 GroupPiece = GroupsPiece | OutdatedGroupsPiece | MembersPiece
-DependencyPiece = ParentPiece | ParentIdsPiece | SuccessorsPiece | FormerParentIdsPiece
-TrackingPiece = DetailsPiece | AttemptsPiece | CancelledPiece | EndingsPiece
+DependencyPiece = ParentPiece | SuccessorsPiece
+TrackingPiece = CancelledPiece | EndingsPiece
 #: Pieces that hold session state.
 SessionStatePiece = (
     SessionPiece
@@ -534,10 +552,10 @@ SessionStatePiece = (
     | UnfinishedPiece
     | PrefetchedPiece
     | RepliesPiece
-    | ErrorsPiece
 )
 AnyPiece = (
     SessionStatePiece
+    | SideTablePiece
     | TrackingPiece
     | CapacityPiece
     | GroupPiece
@@ -550,7 +568,6 @@ AnyPiece = (
     | UndispatchedPiece
     | PoliciesPiece
     | PolicyRecordsPiece
-    | TimesToLivePiece
     | FinishedPiece
     | SchedulesPiece
     | UserPiece

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable
+from operator import attrgetter
 
 from raftd.errors import UNDECODABLE, CorruptionError, TooOld
 from raftd.jobs import placement
@@ -97,6 +98,9 @@ class Loader:
         return self._machine
 
     def _load(self, piece: p.AnyPiece) -> None:
+        if isinstance(piece, p.SideTablePiece):
+            self._load_side_table(piece)
+            return
         machine = self._machine
         access, policies, schedules = machine.access, machine.policies, machine.schedules
         match piece:
@@ -127,8 +131,6 @@ class Loader:
             case p.PolicyRecordsPiece():
                 for record in piece.rows:
                     self._load_policy_record(machine.jobs[record[0]], PolicyRecord(*record[1:]))
-            case p.TimesToLivePiece():
-                policies.ttls.update(piece.rows)
             case p.FinishedPiece():
                 for id, finished in piece.rows:
                     tube, owner = self._share(finished.tube), self._share(finished.owner)
@@ -164,16 +166,11 @@ class Loader:
                     machine.keys.add(key, used)
             case p.LowMemoryPiece():
                 machine.low_memory = piece.low_memory
-            case p.DetailsPiece() | p.AttemptsPiece() | p.CancelledPiece() | p.EndingsPiece():
+            case p.CancelledPiece() | p.EndingsPiece():
                 self._load_tracking(piece)
             case p.GroupsPiece() | p.OutdatedGroupsPiece() | p.MembersPiece():
                 self._load_groups(piece)
-            case (
-                p.ParentPiece()
-                | p.ParentIdsPiece()
-                | p.FormerParentIdsPiece()
-                | p.SuccessorsPiece()
-            ):
+            case p.ParentPiece() | p.SuccessorsPiece():
                 self._load_dependencies(piece)
             case p.SpacePiece() | p.ValuesPiece() | p.OwnedEndingsPiece() | p.ScheduleOwnersPiece():
                 self._load_capacity(piece)
@@ -258,17 +255,23 @@ class Loader:
             job.deadline_ms = max(job.deadline_ms, last[0] + 1 if last is not None else 1)
             tube.buried.add((job.deadline_ms, id))
 
+    def _load_side_table(self, piece: p.SideTablePiece) -> None:
+        """Load the rows, and restore the timers and counts that are derived from them."""
+        machine = self._machine
+        attrgetter(piece.table)(machine).update(piece.rows)
+        match piece:
+            case p.AttemptsPiece():
+                for id, attempt in piece.rows:
+                    if attempt.limit_ms:
+                        machine.timers.add((attempt.limit_ms, Kind.TIME_LIMIT, id))
+            case p.ParentIdsPiece():
+                for id, _ in piece.rows:
+                    if machine.jobs[id].state is JobState.BURIED:
+                        dependencies.count_buried(machine, machine.jobs[id], 1)
+
     def _load_tracking(self, piece: p.TrackingPiece) -> None:
         tracking = self._machine.tracking
         match piece:
-            case p.DetailsPiece():
-                for id, details in piece.rows:
-                    tracking.set_details(id, details)
-            case p.AttemptsPiece():
-                tracking.attempts.update(piece.rows)
-                for id, attempt in piece.rows:
-                    if attempt.limit_ms:
-                        self._machine.timers.add((attempt.limit_ms, Kind.TIME_LIMIT, id))
             case p.CancelledPiece():
                 tracking.cancelled.update(piece.ids)
             case p.EndingsPiece():
@@ -322,13 +325,6 @@ class Loader:
                 parent.children.extend(piece.children)
                 workflows.child_count += len(piece.children)
                 dependencies.set_timer(machine, piece.id, piece.timer_ms)
-            case p.ParentIdsPiece():
-                for id, parent_id in piece.rows:
-                    workflows.parent_ids.add(id, parent_id)
-                    if machine.jobs[id].state is JobState.BURIED:
-                        dependencies.count_buried(machine, machine.jobs[id], 1)
-            case p.FormerParentIdsPiece():
-                workflows.former_parent_ids.update(piece.rows)
             case p.SuccessorsPiece():
                 workflows.successors.update(piece.rows)
 
@@ -390,9 +386,6 @@ class Loader:
                     (id, jobs if reply is None else reply) for id, reply, jobs in piece.rows
                 )
                 self._client.late_replies.update(piece.late)
-            case p.ErrorsPiece():
-                for id, error in piece.rows:
-                    clients.set_error(id, error)
 
     @property
     def _client(self) -> ClientSession:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby, islice
-from operator import itemgetter
-from typing import Any, TypeVar, cast
+from operator import attrgetter, itemgetter
+from typing import Any, TypeVar, cast, get_args
 from zlib import crc32
 
 import msgspec
@@ -19,9 +19,8 @@ from raftd.jobs.model import AnySession, ConnectionSession, JobState, StoredBody
 from raftd.jobs.policies.results import OLD_FIELDS
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue
-from raftd.jobs.tracking.tables import Tracking
 from raftd.jobs.workflows.tables import Workflows
-from raftd.limits import LIMITS, MAX_ERROR_LENGTH, MAX_KEY_LENGTH, MIN_STORED_BODY_BYTES
+from raftd.limits import LIMITS, MAX_KEY_LENGTH, MIN_STORED_BODY_BYTES
 from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_4_LEVEL, downgrade
 
 _T = TypeVar("_T")
@@ -63,12 +62,14 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     )
     yield from map(p.TubesPiece, _batches(rows, max_named_items))
     yield from _dump_jobs(queue, piece_bytes, omit_locations)
-    yield from _dump_policies(queue.policies, max_named_items, piece_bytes)
+    yield from _dump_policies(queue.policies, max_named_items)
     yield from _dump_results(queue, piece_bytes)
     yield from _dump_endings(queue, max_named_items)
-    yield from _dump_tracking(queue.tracking, max_named_items, piece_bytes)
+    yield from map(p.CancelledPiece, _batches(sorted(queue.tracking.cancelled), max_named_items))
     yield from _dump_groups(queue, max_named_items)
     yield from _dump_dependencies(queue.workflows, max_items)
+    for kind in get_args(p.SideTablePiece):
+        yield from _dump_side_table(queue, kind, piece_bytes)
     for tube in tubes:
         for items in _batches(tube.buried, max_items):
             yield p.BuriedPiece(tube.name, [id for _, id in items])
@@ -79,7 +80,7 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
         waits = (session.waiting, session.wait_until_ms, session.deadline_soon_ms)
         yield p.SessionPiece(session.key, session.used.name, list(session.watched), *waits)
         yield from _dump_reserved(session, max_items)
-    yield from _dump_clients(queue.clients, max_items, piece_bytes)
+    yield from _dump_clients(queue.clients, max_items)
     for closing in queue.closing:
         yield from _dump_closing(queue, closing)
         if closing.name:
@@ -166,7 +167,7 @@ def _dump_jobs(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator
         yield p.JobsPiece(rows)
 
 
-def _dump_policies(policies: Policies, max_items: int, piece_bytes: int) -> Iterator[p.Piece]:
+def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
     counts = (policies.last_version, policies.died, policies.expired, policies.dropped)
     rows = (
         (tube.name, tube.version, tube.policy, tube.bucket_full_us, tube.limited_until_ms)
@@ -179,10 +180,9 @@ def _dump_policies(policies: Policies, max_items: int, piece_bytes: int) -> Iter
         yield p.PoliciesPiece(*counts, [])
     records: Iterator[Any] = (
         (id, *msgspec.structs.astuple(record))
-        for id, record in sorted(policies.policy_records.items())
+        for id, record in policies.policy_records.sorted_items()
     )
     yield from map(p.PolicyRecordsPiece, _batches(records, max_items))
-    yield from map(p.TimesToLivePiece, _batches(sorted(policies.ttls.items()), max_items))
 
 
 def _dump_results(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
@@ -213,13 +213,11 @@ def _dump_capacity(queue: Queue, max_items: int) -> Iterator[p.Piece]:
     yield from map(p.ScheduleOwnersPiece, _batches(owners, max_items))
 
 
-def _dump_tracking(tracking: Tracking, max_items: int, piece_bytes: int) -> Iterator[p.Piece]:
-    details = sorted(tracking.details.items())
-    yield from map(
-        p.DetailsPiece, _sized_batches(details, lambda row: row[1].size_bytes, piece_bytes)
-    )
-    yield from map(p.AttemptsPiece, _batches(sorted(tracking.attempts.items()), max_items))
-    yield from map(p.CancelledPiece, _batches(sorted(tracking.cancelled), max_items))
+def _dump_side_table(queue: Queue, kind: Any, piece_bytes: int) -> Iterator[p.Piece]:
+    """Yield the pieces of one `kind` of `SideTablePiece`."""
+    table = attrgetter(kind.table)(queue)
+    rows = table.sorted_items()
+    return map(kind, _sized_batches(rows, lambda item: table.measure(item[1])[0], piece_bytes))
 
 
 def _dump_groups(queue: Queue, max_items: int) -> Iterator[p.Piece]:
@@ -230,23 +228,17 @@ def _dump_groups(queue: Queue, max_items: int) -> Iterator[p.Piece]:
             yield from (p.GroupsPiece(*fields, batch) for batch in _batches(rows, max_items))
             for names in _batches(groups.outdated, max_items):
                 yield p.OutdatedGroupsPiece(name, names)
-    table = queue.workflows.members
-    members = ((id, table[id]) for id in sorted(table))
+    members = queue.workflows.members.sorted_items()
     places = ((id, member.group.name, member.position, member.holds) for id, member in members)
     yield from map(p.MembersPiece, _batches(places, max_items))
 
 
 def _dump_dependencies(workflows: Workflows, max_items: int) -> Iterator[p.Piece]:
-    for id in sorted(workflows.parents):
-        parent = workflows.parents[id]
+    for id, parent in workflows.parents.sorted_items():
         outcomes = sorted(parent.outcomes.items())
         fields = (id, parent.is_open, outcomes, parent.timer_ms, parent.cancelled_up_to)
         for start in range(0, len(parent.children) or 1, max_items):
             yield p.ParentPiece(*fields, parent.children[start : start + max_items].tolist())
-    links = ((id, workflows.parent_ids[id]) for id in sorted(workflows.parent_ids))
-    yield from map(p.ParentIdsPiece, _batches(links, max_items))
-    links = ((id, workflows.former_parent_ids[id]) for id in sorted(workflows.former_parent_ids))
-    yield from map(p.FormerParentIdsPiece, _batches(links, max_items))
     yield from map(p.SuccessorsPiece, _batches(sorted(workflows.successors.items()), max_items))
 
 
@@ -258,7 +250,7 @@ def _dump_reserved(session: AnySession, max_items: int) -> Iterator[p.Piece]:
         yield p.ReservationsPiece([(id, token) for token, id in reserved])
 
 
-def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterator[p.Piece]:
+def _dump_clients(clients: Clients, max_items: int) -> Iterator[p.Piece]:
     if clients.last_number:
         yield p.ClientsPiece(clients.last_number, list(clients.detaching))
     for session in clients.sessions.values():
@@ -293,8 +285,6 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
         if session.late_replies:
             yield p.RepliesPiece([], sorted(session.late_replies.items()))
         yield from _dump_reserved(session, max_items)
-    max_errors = max(1, piece_bytes // (_ITEM_BYTES + MAX_ERROR_LENGTH))
-    yield from map(p.ErrorsPiece, _batches(sorted(clients.errors.items()), max_errors))
     yield from map(p.PrefetchedPiece, _batches(sorted(clients.prefetched), max_items))
 
 

@@ -44,7 +44,7 @@ def start_time_limit(queue: Queue, job: Job) -> None:
 
 def reservation_ended(queue: Queue, job: Job) -> None:
     """Discard the state of the job's attempt, and stop its time limit."""
-    attempt = queue.tracking.attempts.pop(job.id, None)
+    attempt = queue.tracking.attempts.discard(job.id)
     if attempt is not None and attempt.limit_ms:
         queue.timers.remove((attempt.limit_ms, Kind.TIME_LIMIT, job.id))
 
@@ -70,4 +70,4 @@ def record_failure(queue: Queue, job: Job, worker: str, error: str, traceback: s
     failure = (queue.now_ms, worker, error[:MAX_FAILED_ATTEMPT_LENGTH])
     failures = (*details.failures, failure)[-MAX_FAILED_ATTEMPTS:]
     details = replace(details, traceback=traceback[-MAX_TRACEBACK_LENGTH:], failures=failures)
-    queue.tracking.set_details(job.id, details)
+    queue.tracking.details[job.id] = details

@@ -65,7 +65,7 @@ def find_last_error(queue: Queue, job: Job, since_ms: int = 0) -> tuple[str, str
 
     A job that was buried without an error has none, regardless of its earlier attempts.
     """
-    details, error = queue.tracking.find_details(job.id), queue.clients.errors.get(job.id, "")
+    details, error = queue.tracking.find_details(job.id), queue.clients.errors.get(job.id) or ""
     if not details.failures:  # memory was low, or the feature level was below 8
         return error, ""
     time_ms, _, start = details.failures[-1]

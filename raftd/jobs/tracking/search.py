@@ -103,13 +103,13 @@ def _find_parent_id(queue: Queue, job: Job, search: Search) -> int | None:
 
 def _count_text(queue: Queue, job: Job, search: Search) -> int:
     """Return an upper bound for the size of the error and headers that the search compares."""
-    error_bytes = len(queue.clients.errors.get(job.id, "")) if search.error else 0
+    error_bytes = len(queue.clients.errors.get(job.id) or "") if search.error else 0
     error_bytes += _CLASSIFIED_BYTES if search.error_kind else 0
     return error_bytes + (queue.tracking.find_details(job.id).size_bytes if search.headers else 0)
 
 
 def _has_texts(queue: Queue, job: Job, search: Search) -> bool:
-    if search.error and not _contains(queue.clients.errors.get(job.id, ""), search.error):
+    if search.error and not _contains(queue.clients.errors.get(job.id) or "", search.error):
         return False
     if search.error_kind and classify(*find_last_error(queue, job)).id != search.error_kind:
         return False

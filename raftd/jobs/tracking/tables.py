@@ -5,9 +5,10 @@ from __future__ import annotations
 from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
+from raftd.jobs.containers.side_tables import OptionTable, SideTable, SideTables
 from raftd.jobs.containers.text_size import header_bytes, text_bytes
 from raftd.jobs.tracking.endings import Endings
-from raftd.schema.operations import Headers
+from raftd.schema.operations import Headers, Put
 
 #: A failed attempt: its log time, the name of its worker (or ""), and its error.
 FailedAttempt = tuple[int, str, str]
@@ -17,7 +18,7 @@ _ITEM_BYTES = 220
 
 
 class JobDetails(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The data that a job keeps until it is removed. The jobs of one put share an instance.
+    """The data that a job keeps until it is removed. The jobs of one run share an instance.
 
     `time_limit_ms` is 0 if the tube's limit applies. `traceback` belongs to the last of
     `failures`, which are the most recent failed attempts.
@@ -38,15 +39,26 @@ class JobDetails(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_
             size_bytes += _ITEM_BYTES + text_bytes(worker) + text_bytes(error)
         return size_bytes + text_bytes(self.traceback)
 
-    @property
-    def put_bytes(self) -> int:
-        """The approximate memory that the job's put has added for its details."""
-        if not (self.headers or self.time_limit_ms):
-            return 0
-        return sizes.DETAILS + _ITEM_BYTES * len(self.headers) + header_bytes(self.headers)
-
 
 NO_DETAILS = JobDetails()
+
+
+class DetailsTable(OptionTable[JobDetails]):
+    """The details of the jobs that have headers, a time limit or failed attempts."""
+
+    def to_row(self, put: Put) -> JobDetails | None:
+        if put.headers or put.time_limit_ms:
+            return JobDetails(put.headers, put.time_limit_ms)
+        return None
+
+    def measure(self, row: JobDetails) -> tuple[int, int]:
+        size_bytes = put_bytes = sizes.DETAILS + row.size_bytes
+        if row.failures or row.traceback:
+            put_bytes = sizes.DETAILS + JobDetails(row.headers).size_bytes
+        return size_bytes, put_bytes if row.headers or row.time_limit_ms else 0
+
+    def count_text_bytes(self, row: JobDetails) -> int:
+        return header_bytes(row.headers)
 
 
 class AttemptState(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -67,28 +79,15 @@ class AttemptState(Struct, array_like=True, gc=False, forbid_unknown_fields=True
 class Tracking:
     """Replicated state of the tracking of all jobs."""
 
-    def __init__(self) -> None:
-        self.details: dict[int, JobDetails] = {}
-        self.details_bytes = 0
-        #: The memory of the headers and time limits, which puts have added.
-        self.put_bytes = 0
+    def __init__(self, tables: SideTables) -> None:
+        self.details = DetailsTable(tables)
         #: A reserved job has an entry once it is touched, has a time limit or reports progress.
-        self.attempts: dict[int, AttemptState] = {}
+        self.attempts: SideTable[AttemptState] = SideTable(
+            tables, sizes.ATTEMPT, has_own_removal=True, weight=0
+        )
         #: Ids of the reserved jobs that have been cancelled.
         self.cancelled: set[int] = set()
         self.endings = Endings()
 
     def find_details(self, id: int) -> JobDetails:
-        return self.details.get(id, NO_DETAILS)
-
-    def set_details(self, id: int, details: JobDetails) -> None:
-        self.remove_details(id)
-        self.details[id] = details
-        self.details_bytes += details.size_bytes
-        self.put_bytes += details.put_bytes
-
-    def remove_details(self, id: int) -> None:
-        details = self.details.pop(id, None)
-        if details is not None:
-            self.details_bytes -= details.size_bytes
-            self.put_bytes -= details.put_bytes
+        return self.details.get(id) or NO_DETAILS

@@ -23,7 +23,7 @@ from raftd.schema.replies import JobOutcome
 
 def open_parent(queue: Queue, job: Job, open_ms: int) -> None:
     """Make `job` a parent that is removed unless it is closed within `open_ms`."""
-    queue.workflows.parents.add(job.id, Parent(True, array("q"), {}))
+    queue.workflows.parents[job.id] = Parent(True, array("q"), {})
     set_timer(queue, job.id, queue.now_ms + open_ms)
 
 
@@ -35,7 +35,7 @@ def add_child(queue: Queue, job: Job, parent_id: int) -> None:
         return
     parent.children.append(job.id)
     workflows.child_count += 1
-    workflows.parent_ids.add(job.id, parent_id)
+    workflows.parent_ids[job.id] = parent_id
 
 
 def restore_child(queue: Queue, job: Job, parent_id: int) -> None:
@@ -46,7 +46,7 @@ def restore_child(queue: Queue, job: Job, parent_id: int) -> None:
     index = bisect_left(parent.children, job.id)
     if job.id in parent.children[index : index + 1] and parent.outcomes.get("done"):
         parent.outcomes["done"] -= 1
-        queue.workflows.parent_ids.add(job.id, parent_id)
+        queue.workflows.parent_ids[job.id] = parent_id
 
 
 def find_parent_id(queue: Queue, job: Job) -> int:
@@ -104,9 +104,9 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     parent_id = workflows.parent_ids.get(job.id)
     if parent_id is None:
         return
-    del workflows.parent_ids[job.id]
+    workflows.parent_ids.discard(job.id)
     if outcome == "dead" and queue.level >= VERSION_0_4_LEVEL:
-        workflows.former_parent_ids.add(job.id, parent_id)
+        workflows.former_parent_ids[job.id] = parent_id
     parent = workflows.parents.get(parent_id)
     if parent is not None:
         parent.outcomes[outcome] = parent.outcomes.get(outcome, 0) + 1

@@ -157,7 +157,7 @@ def _release_hold(queue: Queue, job: Job, member: Member) -> None:
 
 def join(queue: Queue, job: Job, name: str) -> None:
     """Add a job that is not yet queued to a group."""
-    queue.workflows.members.add(job.id, Member(_enter_group(queue, job.tube, name)))
+    queue.workflows.members[job.id] = Member(_enter_group(queue, job.tube, name))
 
 
 def rejoin(queue: Queue, job: Job, name: str) -> None:
@@ -172,7 +172,7 @@ def rejoin(queue: Queue, job: Job, name: str) -> None:
 def restore(queue: Queue, job: Job, name: str, position: int, holds: str) -> None:
     """Add a job from a snapshot, which was loaded as a job without a group, to its group."""
     member = Member(_enter_group(queue, job.tube, name), position, holds)
-    queue.workflows.members.add(job.id, member)
+    queue.workflows.members[job.id] = member
     if position:
         member.group.line.add((position, job.id))
     member.group.reserved += job.state is JobState.RESERVED
@@ -267,7 +267,7 @@ def job_removed(queue: Queue, job: Job) -> None:
         if member.holds:
             _release_hold(queue, job, member)
         _leave_group(queue, job, member)
-        del queue.workflows.members[job.id]
+        queue.workflows.members.discard(job.id)
 
 
 # -- changes of the policy ----------------------------------------------------------------------

@@ -8,7 +8,8 @@ from itertools import chain, islice
 
 from msgspec import Struct
 
-from raftd.jobs.containers.id_table import IdTable
+from raftd.jobs.capacity import sizes
+from raftd.jobs.containers.side_tables import SideTable, SideTables
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.schema.policy import Policy
 from raftd.schema.replies import Children
@@ -133,18 +134,31 @@ class Parent(Struct, gc=False):
 class Workflows:
     """Replicated state of all groups and dependencies, apart from `Tube.groups`."""
 
-    def __init__(self) -> None:
-        self.members: IdTable[Member] = IdTable()
+    def __init__(self, tables: SideTables) -> None:
+        self.members: SideTable[Member] = SideTable(
+            tables, sizes.MEMBER, is_from_put=True, is_paged=True, has_own_removal=True
+        )
         self.group_count = 0
         self.group_name_bytes = 0
         #: Names of the tubes in which a job has become available in this entry.
         self.unblocked: set[str] = set()
-        self.parents: IdTable[Parent] = IdTable()
+        self.parents: SideTable[Parent] = SideTable(
+            tables, sizes.PARENT, is_from_put=True, is_paged=True, has_own_removal=True, weight=4
+        )
         self.child_count = 0  # total length of `Parent.children`
         #: The parent of each child that has not ended.
-        self.parent_ids: IdTable[int] = IdTable()
+        self.parent_ids: SideTable[int] = SideTable(
+            tables,
+            sizes.PENDING_CHILD,
+            is_from_put=True,
+            is_paged=True,
+            has_own_removal=True,
+            weight=0,
+        )
         #: The parent of each child that has died, until the child is removed.
-        self.former_parent_ids: IdTable[int] = IdTable()
+        self.former_parent_ids: SideTable[int] = SideTable(
+            tables, sizes.PENDING_CHILD, is_paged=True, weight=0
+        )
         #: For a job that was replaced while it was reserved, the job that waits for its end.
         self.successors: dict[int, int] = {}
 

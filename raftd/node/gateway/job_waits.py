@@ -40,7 +40,7 @@ def find_outcome(
     if (job := machine.jobs.get(id)) is not None:
         record = machine.policy_record(job)
         if not record.dead_reason and job.state is JobState.BURIED:
-            error = machine.clients.errors.get(id, "")
+            error = machine.clients.errors.get(id) or ""
             found = Waited("dead", job.tube.name, machine.attempts(job), None, error)
         elif not record.dead_reason:
             found = Waited("pending", job.tube.name, machine.attempts(job))
@@ -48,7 +48,9 @@ def find_outcome(
             found = Waited("dead", record.origin, record.attempts)
         else:
             tube = record.origin if record.origin in readable else job.tube.name
-            found = Waited("dead", tube, record.attempts, None, machine.clients.errors.get(id, ""))
+            found = Waited(
+                "dead", tube, record.attempts, None, machine.clients.errors.get(id) or ""
+            )
     elif (finished := machine.policies.finished.find(id, now_ms)) is not None:
         found = Waited("done", finished.tube, finished.attempts, finished.result)
     else:

@@ -172,7 +172,7 @@ def describe_job(
         job.activity.buries,
         job.activity.kicks,
         machine.attempts(job),
-        machine.clients.errors.get(job.id, ""),
+        machine.clients.errors.get(job.id) or "",
         job.body,  # type: ignore[arg-type]  # see `Job`
         record.dead_reason,
         record.origin if record.origin in readable else "",

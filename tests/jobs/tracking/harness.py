@@ -69,4 +69,6 @@ class Tracked(Schedules):
         """Whether nothing but their endings remains of the jobs."""
         machine, tracking = self.machine, self.machine.tracking
         tables = (tracking.details, tracking.attempts, tracking.cancelled, machine.clients.errors)
-        return not (machine.jobs or len(machine.timers) or tracking.details_bytes or any(tables))
+        return not (
+            machine.jobs or len(machine.timers) or tracking.details.size_bytes or any(tables)
+        )

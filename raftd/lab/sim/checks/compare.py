@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import NO_POLICY_RECORD, ConnectionSession, Job, JobState, Tube
+from raftd.jobs.model import ConnectionSession, Job, JobState, Tube
 from raftd.jobs.tracking.tables import AttemptState
 from raftd.lab.sim.model import dependencies, groups, policies
 from raftd.lab.sim.model.queue import Model
@@ -59,11 +59,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             else None,
             "token": job.token,
             "counts": [getattr(job.activity, name) for name in _JOB_COUNTERS],
-            "policy record": list(
-                msgspec.structs.astuple(
-                    machine.policies.policy_records.get(job.id, NO_POLICY_RECORD)
-                )
-            ),
+            "policy record": list(msgspec.structs.astuple(machine.policy_record(job))),
             "attempts": machine.attempts(job),
             "user": machine.access.holders.get(job.id, ""),
             "details": msgspec.msgpack.encode(machine.tracking.find_details(job.id)),
@@ -197,8 +193,8 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             else [session.key, "default", [], list(session.reserved)]
             for session in machine.closing
         ],
-        "times to live": machine.policies.ttls,
-        "errors": machine.clients.errors,
+        "times to live": dict(machine.policies.ttls),
+        "errors": dict(machine.clients.errors),
         "prefetched": machine.clients.prefetched,
         "detaching": list(machine.clients.detaching),
         "policies": [list(machine.policies.tubes), machine.policies.last_version],

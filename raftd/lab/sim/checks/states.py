@@ -253,8 +253,10 @@ def _check_memory_counts(machine: StateMachine, node: int) -> None:
     policies, keys, schedules = machine.policies, machine.keys, machine.schedules
     records, users = policies.policy_records.values(), machine.access.users.values()
     groups = [tube.groups for tube in machine.tubes.values() if tube.groups is not None]
+    errors, side_tables = machine.clients.errors, machine.side_tables
+    rows = [table.measure(row) for table in side_tables.all for row in table.values()]
     totals = {
-        "errors": (machine.clients.error_bytes, count_error_bytes(machine.clients.errors)),
+        "errors": (errors.size_bytes, count_error_bytes(dict(errors))),
         "unique keys": (
             policies.unique_key_bytes,
             sum(text_bytes(record.unique) for record in records),
@@ -274,10 +276,8 @@ def _check_memory_counts(machine: StateMachine, node: int) -> None:
             schedules.body_bytes,
             sum(plan_bytes(schedule.plan) for schedule in schedules.by_name.values()),
         ),
-        "details": (
-            machine.tracking.details_bytes,
-            sum(details.size_bytes for details in machine.tracking.details.values()),
-        ),
+        "side tables": (side_tables.totals.size_bytes, sum(size for size, _ in rows)),
+        "side tables of puts": (side_tables.totals.put_bytes, sum(size for _, size in rows)),
         "groups": (
             machine.workflows.group_count + machine.workflows.group_name_bytes,
             sum(1 + text_bytes(name) for table in groups for name in table.by_name),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.jobs import placement
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.handlers import transitions
 from raftd.jobs.model import Job, JobEventKind, Wait
@@ -12,6 +11,7 @@ from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts, search
 from raftd.jobs.tracking.endings import Endings
+from raftd.jobs.tracking.tables import DetailsTable
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.node.monitoring.job_events import JobEventBuffer
@@ -55,15 +55,15 @@ def _cancellation_lost_with_its_worker(original: Any) -> Any:
 @mutant("dead letter loses its headers", records, "move_job")
 def _dead_letter_loses_its_headers(original: Any) -> Any:
     def move_job(queue: Queue, job: Job, target: Any) -> None:
-        queue.tracking.remove_details(job.id)
+        queue.tracking.details.discard(job.id)
         original(queue, job, target)
 
     return move_job
 
 
-@mutant("headers not stored", placement, "to_details")
+@mutant("headers not stored", DetailsTable, "to_row")
 def _headers_not_stored(original: Any) -> Any:
-    return lambda put: original(put) if put.time_limit_ms else None
+    return lambda self, put: original(self, put) if put.time_limit_ms else None
 
 
 @mutant("failed attempts not recorded", attempts, "record_failure")
