@@ -34,7 +34,7 @@ from raftd.client.brokers.support import (
     event_exchanges,
     fail_job,
 )
-from raftd.client.calls.jobs import is_follow_up
+from raftd.client.calls.puts import is_follow_up
 
 _early_ack_warning = EarlyAckWarning("set task_acks_late")
 

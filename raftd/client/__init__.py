@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from raftd.client.asynchronous import AsyncClient, AsyncJob, AsyncJobs, AsyncParentJob
     from raftd.client.blocking import Client, Job, Jobs, ParentJob
     from raftd.client.calls.arguments import Body, Key
-    from raftd.client.calls.jobs import Until
+    from raftd.client.calls.puts import Until
     from raftd.client.calls.workflows import Successor
     from raftd.client.deferred import TwistedClient, TwistedJob, TwistedJobs, TwistedParentJob
     from raftd.client.errors import (

@@ -30,14 +30,15 @@ from twisted.internet.defer import Deferred
 
 from raftd.client.calls import arguments, children, workflows
 from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import puts as put_calls
 from raftd.client.calls import schedules as schedule_calls
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.arguments import Body, Key, milliseconds
 from raftd.client.calls.base import Call, Cursor, Page, T
-from raftd.client.calls.jobs import Until
+from raftd.client.calls.puts import KeyedOptions, PutOptions, Until
 from raftd.client.calls.tracing import ProcessSpan, may_trace, trace_put
 from raftd.client.calls.tubes import KickState, Policies
-from raftd.client.calls.workflows import KeyedOptions, Successor
+from raftd.client.calls.workflows import Successor
 from raftd.client.core.link import log
 from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.drivers.twisted import TwistedDriver, TwistedSubscription, collect, start
@@ -177,7 +178,7 @@ class TwistedJob(JobView):
         Pass a `key`, so that a retry of this job does not add the child again. If this job has no
         parent, for example because that has expired, the new job has none either."""
         body = arguments.body("body", body, json)
-        with job_calls.mark_puts(as_follow_ups=True):
+        with put_calls.mark_puts(as_follow_ups=True):
             call = children.put(self.parent, tube, body, options)
         return self._call(call)
 
@@ -528,21 +529,21 @@ class TwistedClient(TwistedDriver):
         The groups of a tube are served in turn, and its policy can limit or order each `group`.
         The job is a child of the job `parent`. Raises NotFound if that job no longer waits."""
         body = arguments.body("body", body, json)
-        options = (
-            delay,
-            run_at,
-            ttr,
-            ttl,
-            priority,
-            key,
-            headers,
-            time_limit,
-            copy_to,
-            only_existing,
-            group,
-            parent,
+        options = PutOptions(
+            delay=delay,
+            run_at=run_at,
+            ttr=ttr,
+            ttl=ttl,
+            priority=priority,
+            key=key,
+            headers=headers,
+            time_limit=time_limit,
+            copy_to=copy_to,
+            only_existing=only_existing,
+            group=group,
+            parent=parent,
         )
-        return self._call(trace_put(job_calls.put_one(tube, body, *options)))
+        return self._call(trace_put(put_calls.put_one(tube, body, options)))
 
     def put_unique(
         self,
@@ -575,19 +576,21 @@ class TwistedClient(TwistedDriver):
         Its delay ends at most `max_delay` seconds after the first put. If the job is reserved, a
         new job takes the key, and waits until the reserved job has ended."""
         body = arguments.body("body", body, json)
-        options = delay, run_at, ttr, ttl, priority, key, headers, time_limit
-        call = job_calls.put_unique(
-            tube,
-            body,
-            unique,
-            until,
-            unique_for,
-            *options,
+        options = PutOptions(
+            unique=put_calls.check_unique(
+                unique, until, unique_for, replace=replace, max_delay=max_delay
+            ),
+            delay=delay,
+            run_at=run_at,
+            ttr=ttr,
+            ttl=ttl,
+            priority=priority,
+            key=key,
+            headers=headers,
+            time_limit=time_limit,
             group=group,
-            replace=replace,
-            max_delay=max_delay,
         )
-        return self._call(trace_put(call))
+        return self._call(trace_put(put_calls.put_unique(tube, body, options)))
 
     def put_many(
         self,
@@ -612,22 +615,22 @@ class TwistedClient(TwistedDriver):
 
         async def run() -> list[int]:
             encoded = list(arguments.bodies(bodies, json))
-            options = (
-                delay,
-                run_at,
-                ttr,
-                ttl,
-                priority,
-                key,
-                headers,
-                time_limit,
-                copy_to,
-                only_existing,
-                group,
-                parent,
+            options = PutOptions(
+                delay=delay,
+                run_at=run_at,
+                ttr=ttr,
+                ttl=ttl,
+                priority=priority,
+                key=key,
+                headers=headers,
+                time_limit=time_limit,
+                copy_to=copy_to,
+                only_existing=only_existing,
+                group=group,
+                parent=parent,
             )
             return (
-                await self._call(trace_put(job_calls.put(tube, encoded, *options)))
+                await self._call(trace_put(put_calls.put(tube, encoded, options)))
                 if encoded
                 else []
             )

@@ -21,7 +21,7 @@ from raftd.client import Client, Refused, TimedOut
 from raftd.client.brokers.attempts import mark_broker_puts
 from raftd.client.brokers.support import TASK_TTR_S
 from raftd.client.calls import arguments
-from raftd.client.calls.jobs import PRIORITY
+from raftd.client.calls.puts import PRIORITY
 from raftd.client.tls import parse_tls_files
 from raftd.client.url import parse_addresses, url_or_default
 from raftd.django.api import (

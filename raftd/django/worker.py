@@ -15,7 +15,7 @@ from asgiref.sync import async_to_sync
 from django.db import close_old_connections, reset_queries
 
 from raftd.client import Job, JobInfo, NotAuthorized, RaftdError
-from raftd.client.calls.jobs import mark_puts
+from raftd.client.calls.puts import mark_puts
 from raftd.django.api import Task, normalize_json, signals
 from raftd.django.records import TaskCall, TaskRecord, decode, encode
 from raftd.django.task import RaftdTaskContext

@@ -10,7 +10,7 @@ from typing import Any
 from kombu.utils.json import dumps
 
 from raftd.client import Refused
-from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import puts as put_calls
 
 #: Options of `apply_async`, and the corresponding arguments of a put.
 _JOB_OPTIONS = {"broker_group": "group", "broker_time_limit": "time_limit"}
@@ -62,7 +62,8 @@ def _select_headers(headers: dict[str, Any]) -> dict[str, str]:
     for name, value in headers.items():
         if isinstance(value, str) and name not in _PROTOCOL_HEADERS:
             with suppress(Refused):
-                job_calls.put("default", [b""], headers=selected | {name: value})
+                options = put_calls.PutOptions(headers=selected | {name: value})
+                put_calls.put("default", [b""], options)
                 selected[name] = value
     return selected
 

@@ -12,7 +12,7 @@ from functools import partial
 import msgspec
 
 from raftd.client.blocking import Client, Job
-from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import puts as put_calls
 from raftd.client.calls import workflows
 from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, TooLarge, TubeFull
 from raftd.client.results import JobInfo
@@ -34,17 +34,16 @@ _RETRY_S = 0.1
 
 def to_put(job: JobLine) -> Put:
     """Return the put of a job, which is never a follow-up. Raises Refused."""
-    put = job_calls.put(
-        job.tube,
-        [job.data],
-        job.delay_s,
-        job.run_at,
-        job.ttr_s,
+    options = put_calls.PutOptions(
+        delay=job.delay_s,
+        run_at=job.run_at,
+        ttr=job.ttr_s,
         priority=job.priority,
         headers=job.headers,
         time_limit=job.time_limit_s,
         group=job.group,
-    ).operation
+    )
+    put = put_calls.put(job.tube, [job.data], options).operation
     assert isinstance(put, Put)
     return msgspec.structs.replace(put, is_buried=job.buried, is_follow_up=False)
 

@@ -13,7 +13,7 @@ from raftd.client.blocking import Job
 from raftd.client.calls import arguments
 from raftd.client.calls.arguments import Body
 from raftd.client.calls.base import Call
-from raftd.client.calls.jobs import PRIORITY, TTR_S
+from raftd.client.calls.puts import PRIORITY, TTR_S
 from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.errors import Refused
 from raftd.client.results import HasBody, JobResult

@@ -14,7 +14,7 @@ import msgspec
 
 from raftd.client.asynchronous import AsyncJob
 from raftd.client.calls import arguments
-from raftd.client.calls.jobs import mark_puts
+from raftd.client.calls.puts import mark_puts
 from raftd.client.calls.tracing import ProcessSpan
 from raftd.client.calls.workflows import FAILED_STEP
 from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, Refused, describe_error

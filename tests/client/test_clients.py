@@ -29,7 +29,7 @@ from raftd.client import (
     TubeFull,
     Unreachable,
 )
-from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import puts as put_calls
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import url
 from tests.client.variants import VARIANTS
@@ -177,7 +177,7 @@ def test_put_with_a_time_and_a_key_can_be_repeated(queue, tube, monkeypatch):
     run_at = datetime.now(UTC) + timedelta(hours=1)
     first = queue.put(tube, "a", run_at=run_at, key=tube)
     unique = queue.put_unique(tube, "b", "b", run_at=run_at, key=f"{tube} b")
-    monkeypatch.setattr(job_calls, "time", lambda: time.time() + 10)
+    monkeypatch.setattr(put_calls, "time", lambda: time.time() + 10)
     assert queue.put(tube, "a", run_at=run_at, key=tube) == first
     assert queue.put_unique(tube, "b", "b", run_at=run_at, key=f"{tube} b").id == unique.id
     with pytest.raises(KeyReused):

@@ -7,7 +7,7 @@ import pytest
 LIMITED = """
 import asyncio
 from raftd.client import OverQuota
-from raftd.client.calls import jobs
+from raftd.client.calls import puts
 from raftd.client.core.session import Core
 from raftd.schema.replies import OutOfMemory
 from tasks import note, notes
@@ -32,7 +32,7 @@ async def echo_async(job):
     return echo(job)
 
 def describe_put(job):
-    return [jobs.put(job.tube, [b""]).operation.is_follow_up]
+    return [puts.put(job.tube, [b""], puts.PutOptions()).operation.is_follow_up]
 
 async def describe_put_async(job):
     return await asyncio.to_thread(describe_put, job)

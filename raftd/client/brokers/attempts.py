@@ -20,7 +20,7 @@ from random import SystemRandom
 from typing import TYPE_CHECKING, Any
 
 from raftd.client.brokers.support import celery_worker_created
-from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import puts as put_calls
 from raftd.client.calls.base import T
 from raftd.client.drivers.base import Driver
 from raftd.client.errors import (
@@ -69,7 +69,7 @@ current_attempt: ContextVar[TaskAttempt | None] = ContextVar("raftd_attempt", de
 def set_attempt(attempt: TaskAttempt | None) -> None:
     """Start or end the attempt of this thread or asyncio task. Its puts are follow-ups."""
     current_attempt.set(attempt)
-    job_calls.is_follow_up.set(None if attempt is None else True)
+    put_calls.is_follow_up.set(None if attempt is None else True)
 
 
 def mark_broker_puts() -> AbstractContextManager[None]:
@@ -78,8 +78,8 @@ def mark_broker_puts() -> AbstractContextManager[None]:
     A Celery worker is not a producer: outside of tasks, it stores failures and calls errbacks, and
     it cannot start without sending control messages.
     """
-    marked = job_calls.is_follow_up.get()
-    return job_calls.mark_puts(
+    marked = put_calls.is_follow_up.get()
+    return put_calls.mark_puts(
         as_follow_ups=celery_worker_created.is_set() if marked is None else marked
     )
 

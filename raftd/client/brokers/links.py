@@ -22,6 +22,7 @@ from raftd.client.brokers.attempts import mark_broker_puts
 from raftd.client.brokers.batches import call_all, to_rejection
 from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
 from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import puts as put_calls
 from raftd.client.calls.base import Call
 from raftd.client.core.requests import ignore
 from raftd.client.drivers.base import Driver
@@ -76,11 +77,10 @@ class ResultLinks:
         if self._tube in _forbidden:
             return
         body, ttl_s = json.dumps(target).encode(), min(_LINK_S + max(0, delay_s), NEVER_S)
-        options: dict[str, Any] = {"delay": NEVER_S, "ttl": ttl_s, "is_pinned": False}
+        unique = put_calls.check_unique(to_unique(key, "link"), replace=True)
+        options = put_calls.PutOptions(delay=NEVER_S, ttl=ttl_s, unique=unique, is_pinned=False)
         with mark_broker_puts():
-            call = job_calls.put_unique(
-                self._tube, body, to_unique(key, "link"), "deleted", None, replace=True, **options
-            )
+            call = put_calls.put_unique(self._tube, body, options)
         with self._client._lock:
             self._client._start_call(call, self._link_stored)
 

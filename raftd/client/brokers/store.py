@@ -36,6 +36,7 @@ from raftd.client.brokers.batches import BATCH_SIZE, call_all
 from raftd.client.brokers.links import Ending, ResultLinks
 from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
 from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import puts as put_calls
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.base import Call
 from raftd.client.core.requests import ignore
@@ -78,8 +79,9 @@ def _put(
     replace: bool = False,
     is_pinned: bool = False,
 ) -> Call[UniquePutResult]:
-    options: dict[str, Any] = {"delay": NEVER_S, "ttl": ttl, "is_pinned": is_pinned}
-    return job_calls.put_unique(tube, value, unique, "deleted", None, replace=replace, **options)
+    key = put_calls.check_unique(unique, replace=replace)
+    options = put_calls.PutOptions(delay=NEVER_S, ttl=ttl, unique=key, is_pinned=is_pinned)
+    return put_calls.put_unique(tube, value, options)
 
 
 def _get_value(job: JobInfo | JobMessage) -> bytes:

@@ -9,7 +9,7 @@ from weakref import WeakSet
 from raftd.client.blocking import Client
 from raftd.client.calls import arguments
 from raftd.client.calls import jobs as job_calls
-from raftd.client.calls.jobs import PRIORITY
+from raftd.client.calls.puts import PRIORITY
 from raftd.limits import MAX_COPIED_BYTES, MAX_CREDIT
 from raftd.schema import operations
 

@@ -1,6 +1,6 @@
 """The requests behind the client methods, and the parsers of their replies.
 
 A call describes a request without sending it, so all three clients validate arguments and interpret
-replies with the same code. Read `base.py` and `arguments.py`, then `jobs.py`, `tubes.py` and
-`schedules.py`. `tracing.py` adds OpenTelemetry spans.
+replies with the same code. Read `base.py` and `arguments.py`, then `puts.py`, `jobs.py`,
+`tubes.py` and `schedules.py`. `tracing.py` adds OpenTelemetry spans.
 """

@@ -1,6 +1,6 @@
 """The `Call` class, which pairs a request with a parser for its reply.
 
-`jobs.py`, `tubes.py` and `schedules.py` build the calls for all clients.
+`puts.py`, `jobs.py`, `tubes.py` and `schedules.py` build the calls for all clients.
 """
 
 from __future__ import annotations

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from raftd.client.calls import arguments, jobs
+from raftd.client.calls import arguments, puts
 from raftd.client.calls.base import Call
+from raftd.client.calls.puts import KeyedOptions, PutOptions, check_options
 from raftd.client.calls.tracing import trace_put
-from raftd.client.calls.workflows import KeyedOptions, check_options
 from raftd.errors import RaftdError
 from raftd.limits import MAX_JOBS_PER_PUT
 
@@ -53,7 +53,7 @@ class PendingChildren:
 
 def put(parent: int, tube: str, body: bytes, options: KeyedOptions) -> Call[int]:
     check_options(options)
-    return trace_put(jobs.put_one(tube, body, parent=parent, **options))
+    return trace_put(puts.put_one(tube, body, PutOptions(parent=parent, **options)))
 
 
 def put_in_batches(
@@ -65,7 +65,7 @@ def put_in_batches(
     for number, batch in enumerate(_split(bodies)):
         if key and number:
             options = {**options, "key": f"{arguments.key('key', key)}/{number}"}
-        yield trace_put(jobs.put(tube, batch, parent=parent, **options))
+        yield trace_put(puts.put(tube, batch, PutOptions(parent=parent, **options)))
 
 
 def _split(bodies: Iterable[bytes]) -> Iterator[list[bytes]]:

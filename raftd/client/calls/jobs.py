@@ -1,39 +1,20 @@
-"""Calls that put, reserve, finish and read jobs. Times are in seconds."""
+"""Calls that reserve, finish and read jobs. Times are in seconds."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
-from datetime import datetime
-from functools import partial
-from hashlib import blake2b
-from time import time
-from typing import Any, Literal, get_args
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, get_args
 
 import msgspec
 
 from raftd.client import verdicts
 from raftd.client.calls import arguments
-from raftd.client.calls.arguments import (
-    Key,
-    milliseconds,
-    positive_milliseconds,
-    text,
-    whole_number,
-)
+from raftd.client.calls.arguments import Key, milliseconds, text, whole_number
 from raftd.client.calls.base import AwaitedJob, Call, Page, T, check
 from raftd.client.core.requests import ignore
 from raftd.client.core.reservations import Reservation
-from raftd.client.errors import (
-    ALLOWANCE_USED_UP,
-    KeyReused,
-    NotFound,
-    Refused,
-    StaleToken,
-    TubeFull,
-)
-from raftd.client.results import FailedAttempt, JobInfo, JobResult, UniquePutResult
+from raftd.client.errors import NotFound, Refused, StaleToken
+from raftd.client.results import FailedAttempt, JobInfo, JobResult
 from raftd.client.retry import Duration
 from raftd.limits import (
     MAX_DELIVERED_BYTES,
@@ -47,171 +28,9 @@ from raftd.schema.search import Search, SearchState
 from raftd.wire import client as w
 from raftd.wire.checks import find_search_problem
 
-PRIORITY = 65_536
-TTR_S = 60.0
 #: Maximum number of jobs per `reserve_many` call. The call is split into several requests, because
 #: a single large command would delay other clients.
 MAX_RESERVE_COUNT = 1_000
-_FINGERPRINT_BYTES = 16
-#: Headers that can differ between the retries of a put.
-_TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
-
-Until = Literal["deleted", "reserved"]
-
-#: Whether a running task needs the puts of this thread or asyncio task, which the cluster then
-#: accepts at its limits. With None, a put is a follow-up if its session has a reservation.
-is_follow_up: ContextVar[bool | None] = ContextVar("raftd_is_follow_up", default=None)
-
-# -- put ----------------------------------------------------------------------------------------
-
-
-@contextmanager
-def mark_puts(*, as_follow_ups: bool) -> Iterator[None]:
-    """Set `is_follow_up` for the puts in the block."""
-    previous = is_follow_up.set(as_follow_ups)
-    try:
-        yield
-    finally:
-        is_follow_up.reset(previous)
-
-
-def put(
-    tube: str,
-    bodies: list[bytes],
-    delay: Duration = 0,
-    run_at: datetime | None = None,
-    ttr: Duration | None = None,
-    ttl: Duration | None = None,
-    priority: int | None = None,
-    key: Key | None = None,
-    headers: Mapping[str, str] | None = None,
-    time_limit: Duration | None = None,
-    copy_to: Sequence[str] = (),
-    only_existing: bool = False,
-    group: str = "",
-    parent: int = 0,
-    unique: operations.Unique | None = None,
-    open_ms: int = 0,
-    is_pinned: bool | None = None,
-) -> Call[list[int]]:
-    """Put jobs and return their ids."""
-    tube, key = text("tube", tube), None if key is None else arguments.key("key", key)
-    pri = PRIORITY if priority is None else whole_number("priority", priority)
-    ttr_ms = milliseconds("ttr", TTR_S if ttr is None else ttr)
-    delay_ms = milliseconds("delay", _delay_until(run_at, delay))
-    jobs = [operations.NewJob(pri, delay_ms, ttr_ms, body) for body in bodies]
-    ttl_ms = positive_milliseconds("ttl", ttl)
-    limit_ms = positive_milliseconds("time_limit", time_limit)
-    pairs = arguments.headers(headers)
-    copies = tuple(arguments.tubes([copy_to])) if copy_to else ()
-    if group != "" or parent != 0:
-        group, parent = arguments.key("group", group), whole_number("parent", parent)
-    fingerprint = b""
-    if key:
-        # Without the newer options, the fingerprint must match the one that older clients compute.
-        options: object = [tube, copies, ttl_ms] if copies or ttl_ms else tube
-        compared = sorted(pair for pair in pairs if pair[0] not in _TRACE_HEADERS)
-        if compared or limit_ms:
-            options = [options, compared, limit_ms]
-        if group or parent or open_ms:
-            options = [options, group, parent, open_ms > 0]
-        fingerprint = _fingerprint(options, jobs, run_at)
-    operation = operations.Put(
-        tube,
-        jobs,
-        key or "",
-        fingerprint,
-        unique,
-        priority is None,
-        ttr is None,
-        ttl_ms,
-        copies,
-        bool(only_existing),
-        pairs,
-        limit_ms,
-        group,
-        parent,
-        open_ms,
-        is_follow_up.get(),
-        is_pinned,
-    )
-
-    return Call(operation, r.InsertedMany, to_ids, partial(_reject_put, operation))
-
-
-def to_ids(reply: r.InsertedMany) -> list[int]:
-    return list(range(reply.first, reply.first + reply.count))
-
-
-def _reject_put(put: operations.Put, reply: object) -> None:
-    name = " or ".join(map(repr, put.tubes))
-    match reply:
-        case r.NotFound():
-            causes = [f"job {put.parent} is not a parent that still waits"] if put.parent else []
-            if put.only_existing or not causes:
-                causes.append(f"tube {name} does not exist")
-            raise NotFound(f"{', or '.join(causes)}; no job was put")
-        case r.OutOfMemory() if put.is_follow_up:
-            raise TubeFull(f"cannot put jobs: {ALLOWANCE_USED_UP}, or the user may not work")
-        case r.OutOfMemory():
-            raise TubeFull("cannot put jobs: the cluster is low on memory or disk space")
-        case r.TubeFull():
-            raise TubeFull(f"tube {name} is full (policy limit reached); no job was put")
-        case r.KeyReused():
-            raise KeyReused(f"idempotency key {put.key!r} was already used for different jobs")
-
-
-def put_one(tube: str, body: bytes, *options: Any, **named: Any) -> Call[int]:
-    """Put one job with the `options` of `put`, and return its id."""
-    call: Call[Any] = put(tube, [body], *options, **named)
-    return msgspec.structs.replace(call, convert=lambda reply: reply.first, is_checked=True)
-
-
-def put_unique(
-    tube: str,
-    body: bytes,
-    key: Key,
-    until: Until,
-    unique_for: Duration | None,
-    *options: Any,
-    group: str = "",
-    replace: bool = False,
-    max_delay: Duration | None = None,
-    **named: Any,
-) -> Call[UniquePutResult]:
-    """Put a job with the `options` of `put`, unless the tube has a job with the unique `key`."""
-    arguments.check_choice("until", until, "deleted", "reserved")
-    for_ms = positive_milliseconds("unique_for", unique_for)
-    max_delay_ms = positive_milliseconds("max_delay", max_delay)
-    unique = operations.Unique(
-        arguments.key("unique", key), until == "reserved", for_ms, bool(replace), max_delay_ms
-    )
-    call: Call[Any] = put_one(tube, body, *options, group=group, unique=unique, **named)
-    return msgspec.structs.replace(
-        call, convert=lambda reply: UniquePutResult(reply.first, not reply.is_repeat)
-    )
-
-
-def _delay_until(run_at: datetime | None, delay: Duration) -> Duration:
-    """Return the delay until `run_at`, or `delay` if `run_at` is None.
-
-    Raises Refused if both are given, or if `run_at` has no time zone.
-    """
-    if run_at is None:
-        return delay
-    if not isinstance(run_at, datetime) or run_at.tzinfo is None:
-        raise Refused("run_at must be a timezone-aware datetime")
-    if delay:
-        raise Refused("delay and run_at cannot be combined")
-    return max(0.0, run_at.timestamp() - time())
-
-
-def _fingerprint(options: object, jobs: list[operations.NewJob], run_at: datetime | None) -> bytes:
-    """Return a digest that is the same for each retry of a put."""
-    if run_at is not None:  # the delay shrinks between retries
-        jobs = [msgspec.structs.replace(job, delay_ms=run_at.timestamp()) for job in jobs]
-    return blake2b(msgspec.msgpack.encode([options, jobs]), digest_size=_FINGERPRINT_BYTES).digest()
-
 
 # -- reserve ------------------------------------------------------------------------------------
 

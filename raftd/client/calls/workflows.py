@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from datetime import datetime
+from collections.abc import Iterable
 from functools import partial
-from typing import Any, TypedDict, Unpack
+from typing import Any, Unpack
 
 from msgspec import UNSET
 from msgspec.structs import astuple
 
 from raftd.client.calls import arguments, jobs
-from raftd.client.calls.arguments import Body, Key, whole_number
+from raftd.client.calls import puts as put_calls
+from raftd.client.calls.arguments import Body, whole_number
 from raftd.client.calls.base import Call, Page
+from raftd.client.calls.puts import JobOptions, KeyedOptions, PutOptions, check_options
 from raftd.client.core.link import log
 from raftd.client.core.reservations import Reservation
 from raftd.client.errors import ALLOWANCE_USED_UP, NotFound, Refused, TubeFull
@@ -25,32 +26,6 @@ from raftd.wire import client as w
 
 #: The error of an attempt that has ignored the rejection of its successors.
 FAILED_STEP = "the job was not deleted, because its successors could not be put"
-
-
-class JobOptions(TypedDict, total=False):
-    """The options of `put` that apply to any new job."""
-
-    delay: Duration
-    run_at: datetime | None
-    ttr: Duration | None
-    ttl: Duration | None
-    priority: int | None
-    headers: Mapping[str, str] | None
-    time_limit: Duration | None
-    group: str
-
-
-class KeyedOptions(JobOptions, total=False):
-    """The options of `put` that apply to a parent or a child."""
-
-    key: Key | None
-
-
-def check_options(options: Mapping[str, object], kind: Any = KeyedOptions) -> None:
-    """Raise TypeError for a keyword argument that the TypedDict `kind` does not have."""
-    for name in options:
-        if name not in kind.__optional_keys__:
-            raise TypeError(f"unexpected keyword argument {name!r}")
 
 
 # -- successors ---------------------------------------------------------------------------------
@@ -94,7 +69,8 @@ def to_puts(successors: Iterable[Successor]) -> list[operations.Put]:
     for job in successors:
         if not isinstance(job, Successor):
             raise Refused(f"put must contain Successor objects, not {type(job).__name__}")
-        puts.append(jobs.put(job.tube, [job.body], parent=job.parent, **job.options).operation)
+        options = PutOptions(parent=job.parent, **job.options)
+        puts.append(put_calls.put(job.tube, [job.body], options).operation)
     return puts
 
 
@@ -112,7 +88,7 @@ def delete_and_put(
 
     def convert(reply: r.InsertedMany | r.UnchangedJobs) -> list[int] | None:
         if isinstance(reply, r.InsertedMany):
-            return jobs.to_ids(reply)
+            return put_calls.to_ids(reply)
         if reply.jobs:
             raise jobs.stale_token(*job)
         return None
@@ -146,7 +122,7 @@ def open_parent(
     check_options(options)
     if not (open_ms := arguments.milliseconds("timeout", timeout)):
         raise Refused("timeout must be greater than 0")
-    return jobs.put_one(tube, body, parent=parent, open_ms=open_ms, **options)
+    return put_calls.put_one(tube, body, PutOptions(parent=parent, open_ms=open_ms, **options))
 
 
 def close_parent(id: int) -> Call[None]:

@@ -1,0 +1,219 @@
+"""Calls that put jobs, and their options. Times are in seconds.
+
+A client method collects its arguments in `PutOptions`. `put` converts them to an `operations.Put`,
+which travels through the log to `raftd/jobs/placement.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from datetime import datetime
+from functools import partial
+from hashlib import blake2b
+from time import time
+from typing import Any, Literal, TypedDict
+
+import msgspec
+
+from raftd.client.calls import arguments
+from raftd.client.calls.arguments import (
+    Key,
+    milliseconds,
+    positive_milliseconds,
+    text,
+    whole_number,
+)
+from raftd.client.calls.base import Call
+from raftd.client.errors import ALLOWANCE_USED_UP, KeyReused, NotFound, Refused, TubeFull
+from raftd.client.results import UniquePutResult
+from raftd.client.retry import Duration
+from raftd.schema import operations
+from raftd.schema import replies as r
+
+PRIORITY = 65_536
+TTR_S = 60.0
+_FINGERPRINT_BYTES = 16
+#: Headers that can differ between the retries of a put.
+_TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
+
+Until = Literal["deleted", "reserved"]
+
+#: Whether a running task needs the puts of this thread or asyncio task, which the cluster then
+#: accepts at its limits. With None, a put is a follow-up if its session has a reservation.
+is_follow_up: ContextVar[bool | None] = ContextVar("raftd_is_follow_up", default=None)
+
+
+class PutOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of a put, as the methods of the clients describe them. `put` validates them.
+
+    Only the library sets the last three, which are those of `operations.Put`.
+    """
+
+    delay: Duration = 0
+    run_at: datetime | None = None
+    ttr: Duration | None = None
+    ttl: Duration | None = None
+    priority: int | None = None
+    key: Key | None = None
+    headers: Mapping[str, str] | None = None
+    time_limit: Duration | None = None
+    copy_to: Sequence[str] = ()
+    only_existing: bool = False
+    group: str = ""
+    parent: int = 0
+    unique: operations.Unique | None = None
+    open_ms: int = 0
+    is_pinned: bool | None = None
+
+
+class JobOptions(TypedDict, total=False):
+    """The options of `put` that apply to any new job."""
+
+    delay: Duration
+    run_at: datetime | None
+    ttr: Duration | None
+    ttl: Duration | None
+    priority: int | None
+    headers: Mapping[str, str] | None
+    time_limit: Duration | None
+    group: str
+
+
+class KeyedOptions(JobOptions, total=False):
+    """The options of `put` that apply to a parent or a child."""
+
+    key: Key | None
+
+
+def check_options(options: Mapping[str, object], kind: Any = KeyedOptions) -> None:
+    """Raise TypeError for a keyword argument that the TypedDict `kind` does not have."""
+    for name in options:
+        if name not in kind.__optional_keys__:
+            raise TypeError(f"unexpected keyword argument {name!r}")
+
+
+@contextmanager
+def mark_puts(*, as_follow_ups: bool) -> Iterator[None]:
+    """Set `is_follow_up` for the puts in the block."""
+    previous = is_follow_up.set(as_follow_ups)
+    try:
+        yield
+    finally:
+        is_follow_up.reset(previous)
+
+
+def put(tube: str, bodies: list[bytes], options: PutOptions) -> Call[list[int]]:
+    """Put jobs and return their ids."""
+    tube = text("tube", tube)
+    key = "" if options.key is None else arguments.key("key", options.key)
+    pri = PRIORITY if options.priority is None else whole_number("priority", options.priority)
+    ttr_ms = milliseconds("ttr", TTR_S if options.ttr is None else options.ttr)
+    delay_ms = milliseconds("delay", _delay_until(options.run_at, options.delay))
+    operation = operations.Put(
+        tube,
+        [operations.NewJob(pri, delay_ms, ttr_ms, body) for body in bodies],
+        key,
+        unique=options.unique,
+        takes_default_pri=options.priority is None,
+        takes_default_ttr=options.ttr is None,
+        ttl_ms=positive_milliseconds("ttl", options.ttl),
+        time_limit_ms=positive_milliseconds("time_limit", options.time_limit),
+        headers=arguments.headers(options.headers),
+        copy_to=tuple(arguments.tubes([options.copy_to])) if options.copy_to else (),
+        only_existing=bool(options.only_existing),
+        group=arguments.key("group", options.group) if options.group != "" else "",
+        parent=whole_number("parent", options.parent) if options.parent != 0 else 0,
+        open_ms=options.open_ms,
+        is_follow_up=is_follow_up.get(),
+        is_pinned=options.is_pinned,
+    )
+    if key:
+        fingerprint = _fingerprint(operation, options.run_at)
+        operation = msgspec.structs.replace(operation, fingerprint=fingerprint)
+    return Call(operation, r.InsertedMany, to_ids, partial(_reject_put, operation))
+
+
+def to_ids(reply: r.InsertedMany) -> list[int]:
+    return list(range(reply.first, reply.first + reply.count))
+
+
+def _reject_put(put: operations.Put, reply: object) -> None:
+    name = " or ".join(map(repr, put.tubes))
+    match reply:
+        case r.NotFound():
+            causes = [f"job {put.parent} is not a parent that still waits"] if put.parent else []
+            if put.only_existing or not causes:
+                causes.append(f"tube {name} does not exist")
+            raise NotFound(f"{', or '.join(causes)}; no job was put")
+        case r.OutOfMemory() if put.is_follow_up:
+            raise TubeFull(f"cannot put jobs: {ALLOWANCE_USED_UP}, or the user may not work")
+        case r.OutOfMemory():
+            raise TubeFull("cannot put jobs: the cluster is low on memory or disk space")
+        case r.TubeFull():
+            raise TubeFull(f"tube {name} is full (policy limit reached); no job was put")
+        case r.KeyReused():
+            raise KeyReused(f"idempotency key {put.key!r} was already used for different jobs")
+
+
+def put_one(tube: str, body: bytes, options: PutOptions) -> Call[int]:
+    """Put one job and return its id."""
+    call: Call[Any] = put(tube, [body], options)
+    return msgspec.structs.replace(call, convert=lambda reply: reply.first, is_checked=True)
+
+
+def put_unique(tube: str, body: bytes, options: PutOptions) -> Call[UniquePutResult]:
+    """Put a job, unless the tube has a job with the key in `options.unique`."""
+    call: Call[Any] = put(tube, [body], options)
+    return msgspec.structs.replace(
+        call,
+        convert=lambda reply: UniquePutResult(reply.first, not reply.is_repeat),
+        is_checked=True,
+    )
+
+
+def check_unique(
+    key: Key,
+    until: Until = "deleted",
+    unique_for: Duration | None = None,
+    *,
+    replace: bool = False,
+    max_delay: Duration | None = None,
+) -> operations.Unique:
+    """Return the validated arguments of a unique key. Raises Refused."""
+    arguments.check_choice("until", until, "deleted", "reserved")
+    for_ms = positive_milliseconds("unique_for", unique_for)
+    max_delay_ms = positive_milliseconds("max_delay", max_delay)
+    return operations.Unique(
+        arguments.key("unique", key), until == "reserved", for_ms, bool(replace), max_delay_ms
+    )
+
+
+def _delay_until(run_at: datetime | None, delay: Duration) -> Duration:
+    """Return the delay until `run_at`, or `delay` if `run_at` is None.
+
+    Raises Refused if both are given, or if `run_at` has no time zone.
+    """
+    if run_at is None:
+        return delay
+    if not isinstance(run_at, datetime) or run_at.tzinfo is None:
+        raise Refused("run_at must be a timezone-aware datetime")
+    if delay:
+        raise Refused("delay and run_at cannot be combined")
+    return max(0.0, run_at.timestamp() - time())
+
+
+def _fingerprint(put: operations.Put, run_at: datetime | None) -> bytes:
+    """Return a digest that is the same for each retry of a put."""
+    # Without the newer options, the fingerprint must match the one that older clients compute.
+    options: object = [put.tube, put.copy_to, put.ttl_ms] if put.copy_to or put.ttl_ms else put.tube
+    headers = sorted(pair for pair in put.headers if pair[0] not in _TRACE_HEADERS)
+    if headers or put.time_limit_ms:
+        options = [options, headers, put.time_limit_ms]
+    if put.group or put.parent or put.open_ms:
+        options = [options, put.group, put.parent, put.open_ms > 0]
+    jobs = put.jobs
+    if run_at is not None:  # the delay shrinks between retries
+        jobs = [msgspec.structs.replace(job, delay_ms=run_at.timestamp()) for job in jobs]
+    return blake2b(msgspec.msgpack.encode([options, jobs]), digest_size=_FINGERPRINT_BYTES).digest()
