@@ -32,7 +32,7 @@ import re
 from pathlib import Path
 
 from raftd.jobs import queries
-from raftd.jobs.model import Job
+from raftd.jobs.model.job import Job
 from raftd.lab.sim.cluster import SimCluster
 from raftd.schema import commands as c
 from raftd.schema import replies as r

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator
 from raftd.backups.log_replay import discard_bodies, replay
 from raftd.common.reporting import describe_jobs
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, StoredBody
+from raftd.jobs.model.job import Job, StoredBody
 from raftd.node.bodies.reader import is_content
 from raftd.storage.bodies import BodyFile, body_path
 from raftd.storage.filesystem import FileSystem

@@ -12,7 +12,7 @@ from raftd.backups.log_replay import replay
 from raftd.backups.saved_state import SavedState
 from raftd.common.reporting import describe_jobs
 from raftd.errors import CommandRefused, TooOld
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.storage.bodies import BodyFile, body_path, is_intact
 from raftd.storage.filesystem import FileSystem, RealFileSystem

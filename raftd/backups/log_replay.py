@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.jobs.snapshot.read import Loader
 from raftd.raft.messages import Entry, EntryKind
 from raftd.storage.filesystem import FileSystem

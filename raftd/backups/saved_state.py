@@ -14,7 +14,8 @@ from raftd.backups.damaged_bodies import read_bodies
 from raftd.common.reporting import describe_jobs
 from raftd.jobs import reservations
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import JobEventKind, StoredBody
+from raftd.jobs.model.job import StoredBody
+from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import enforcement
 from raftd.limits import LIMITS
 from raftd.schema.levels import VERSION_0_3_LEVEL

@@ -14,7 +14,7 @@ from raftd.backups.saved_state import SavedState
 from raftd.client.admin_connection import AdminConnection
 from raftd.common.reporting import describe_jobs
 from raftd.errors import CommandRefused, RaftdError
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.jobs.snapshot.read import Loader
 from raftd.node.bodies.reader import is_content
 from raftd.storage.bodies import BodyFile

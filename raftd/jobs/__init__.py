@@ -19,7 +19,7 @@ Invariants (`docs/reference/rules.md` has the full list):
 
 Read the files in this order:
 
-1. `model.py` and `state.py`: the data.
+1. `model/` and `state.py`: the data.
 2. `machine.py` and `budget.py`: how an entry is applied, and how its work is limited.
 3. `handlers/`, `placement.py` and `reservations.py`: the transitions of a job.
 4. `capacity/`, `sessions/`, `policies/`, `tracking/`, `workflows/` and `auth/`: the limits and the

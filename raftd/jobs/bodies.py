@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from raftd.jobs.model import Job, StoredBody
+from raftd.jobs.model.job import Job, StoredBody
 from raftd.limits import MIN_STORED_BODY_BYTES
 
 

@@ -28,7 +28,8 @@ from raftd.jobs.handlers import (
     transitions,
     tube_operations,
 )
-from raftd.jobs.model import GatewayState, JobEventKind
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import GatewayState
 from raftd.jobs.policies import enforcement
 from raftd.jobs.sessions import clients, connections, subscriptions, waits
 from raftd.jobs.snapshot.disposal import clear_in_steps

@@ -8,21 +8,20 @@ from itertools import repeat
 from raftd.jobs import reservations
 from raftd.jobs.containers.side_tables import OptionRows
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import (
+from raftd.jobs.model.job import (
     BURIALS_PER_MS,
     NO_ACTIVITY,
     URGENT_PRI,
     WAITING_MS,
     Activity,
     Job,
-    JobEventKind,
     JobState,
-    RunSessions,
     SessionKey,
-    Tube,
     Value,
     share_number,
 )
+from raftd.jobs.model.job_events import JobEventKind, RunSessions
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.endings import Ending

@@ -11,8 +11,10 @@ from dataclasses import asdict
 from msgspec.structs import replace
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Counts, Job, Tube
+from raftd.jobs.model.job import Job
+from raftd.jobs.model.tube import Counts, Tube
 from raftd.jobs.state import DEFAULT_TUBE
+from raftd.jobs.workflows.groups import find_next
 
 #: A query, called with the state, the log time, the node id and the session number.
 Query = Callable[[StateMachine, int, int, int], object]
@@ -40,7 +42,7 @@ def _peek_first(select: Callable[[Tube], tuple[int, int] | None]) -> Query:
     return query
 
 
-peek_ready = _peek_first(Tube.find_next)
+peek_ready = _peek_first(find_next)
 peek_delayed = _peek_first(lambda tube: tube.delayed.min())
 peek_buried = _peek_first(lambda tube: tube.buried.min())
 

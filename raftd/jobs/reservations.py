@@ -6,17 +6,10 @@ from collections.abc import Iterable
 
 from raftd.jobs.auth import permissions
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import (
-    URGENT_PRI,
-    WAITING_MS,
-    AnySession,
-    ConnectionSession,
-    Job,
-    JobEventKind,
-    JobState,
-    Tube,
-    Wait,
-)
+from raftd.jobs.model.job import URGENT_PRI, WAITING_MS, Job, JobState
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import AnySession, ConnectionSession, Wait
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import records, tube_expiry
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
@@ -37,7 +30,7 @@ _TTR, _RESERVED_EVENT = Kind.TTR, JobEventKind.RESERVED
 def dispatch(queue: Queue, tube: Tube) -> None:
     """Assign the tube's ready jobs to waiting sessions in FIFO order."""
     while tube.waiters and not queue.is_limited(tube):
-        first = tube.find_next()
+        first = groups.find_next(tube)
         if first is None:
             return
         if queue.steps >= queue.step_limit and queue.costs.reservation:
@@ -47,6 +40,7 @@ def dispatch(queue: Queue, tube: Tube) -> None:
         if isinstance(waiter, Wait):
             deliver_job(queue, tube, waiter, queue.jobs[first[1]])
             continue
+        assert isinstance(waiter, ConnectionSession)
         if waiter.is_closed:
             detach(queue, waiter)
             continue
@@ -168,7 +162,7 @@ def find_next_job(queue: Queue, tubes: Iterable[Tube]) -> Job | None:
     """Return the most urgent ready job in `tubes` that can be reserved, or None."""
     best: tuple[int, int] | None = None
     for tube in tubes:
-        first = tube.find_next()
+        first = groups.find_next(tube)
         if first is not None and (best is None or first < best) and not queue.is_limited(tube):
             best = first
     return queue.jobs[best[1]] if best is not None else None

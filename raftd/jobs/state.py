@@ -18,24 +18,17 @@ from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind, Timers
 from raftd.jobs.containers.value_table import Values
-from raftd.jobs.model import (
-    NO_ACTIVITY,
+from raftd.jobs.model.job import NO_ACTIVITY, Activity, Job, SessionKey
+from raftd.jobs.model.job_events import JobEventKind, JobListener, RunSessions
+from raftd.jobs.model.policy_record import NO_POLICY_RECORD, PolicyRecord
+from raftd.jobs.model.session import (
     NO_NODE,
-    NO_POLICY_RECORD,
-    Activity,
     AnySession,
     ClientSession,
     ConnectionSession,
-    Counts,
     GatewayState,
-    Job,
-    JobEventKind,
-    JobListener,
-    PolicyRecord,
-    RunSessions,
-    SessionKey,
-    Tube,
 )
+from raftd.jobs.model.tube import Counts, Tube
 from raftd.jobs.policies.results import FinishedJobs
 from raftd.jobs.tracking.tables import Tracking
 from raftd.jobs.workflows.tables import Workflows

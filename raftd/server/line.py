@@ -14,7 +14,7 @@ from raftd.common.clock import Clock
 from raftd.jobs import queries as q
 from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job
+from raftd.jobs.model.job import Job
 from raftd.node.gateway.ordered_channel import Done, scan_nothing, size_of
 from raftd.node.node import Node
 from raftd.schema import commands as c

@@ -23,7 +23,7 @@ from prometheus_client.registry import Collector
 
 import raftd
 from raftd.common.histogram import Histogram
-from raftd.jobs.model import Job
+from raftd.jobs.model.job import Job
 from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES
 from raftd.node.monitoring.series import count_stored_results
 from raftd.node.node import Node

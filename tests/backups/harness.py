@@ -11,7 +11,7 @@ from random import Random
 from click.testing import CliRunner, Result
 
 from raftd.cli.main import main
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.jobs.snapshot.read import load
 from raftd.limits import Limits
 from raftd.raft.membership import encode

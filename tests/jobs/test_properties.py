@@ -18,7 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from raftd.jobs import queries
 from raftd.jobs.budget import COSTS, Costs
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import JobState
+from raftd.jobs.model.job import JobState
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
 from raftd.lab.sim.checks.compare import describe_machine, describe_model

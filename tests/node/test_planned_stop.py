@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.model import JobState
+from raftd.jobs.model.job import JobState
 from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import SESSION_TIMEOUT_MS
 from raftd.schema.levels import ATTEMPTS_LEVEL

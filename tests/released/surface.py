@@ -425,8 +425,7 @@ def events() -> Iterator[str]:
     """Yield the types of events of `/events`, and the kinds of job events."""
     from enum import StrEnum
 
-    from raftd.jobs import model
-
+    model = _module("raftd.jobs.model.job_events", "raftd.jobs.model")
     stream = _module("raftd.web.events", "raftd.web.stream", "raftd.server.http.stream")
     query = getattr(stream, "EventQuery" if hasattr(stream, "EventQuery") else "_Wanted")
     (kinds,) = get_args(get_type_hints(query)["kind"])

@@ -23,7 +23,7 @@ from raftd.client import Client
 from raftd.client.brokers.store import ResultStore
 from raftd.common import exit_signals
 from raftd.daemon.service import RaftdService
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.jobs.snapshot.read import load
 from raftd.limits import DEFAULT_JOB_BYTES
 from raftd.raft.messages import MemberAddress

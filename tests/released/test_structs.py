@@ -7,7 +7,7 @@ from typing import get_args, get_type_hints
 import msgspec
 import pytest
 
-from raftd.jobs.model import JobState
+from raftd.jobs.model.job import JobState
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.schema.levels import Since

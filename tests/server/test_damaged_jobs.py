@@ -7,7 +7,7 @@ from base64 import b64decode
 import pytest
 
 from raftd.jobs.handlers.damage import DAMAGE_ERROR
-from raftd.jobs.model import JobState
+from raftd.jobs.model.job import JobState
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy, PolicyChange

@@ -14,7 +14,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock
 
 from raftd.config import Tls, TlsMode
-from raftd.jobs.model import JobState
+from raftd.jobs.model.job import JobState
 from raftd.limits import SESSION_TIMEOUT_MS
 from raftd.pki.authority import new_authority, new_node, save
 from raftd.pki.certificates import Certificates

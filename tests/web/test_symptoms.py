@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from raftd.jobs.workflows.groups import find_next
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema.figures import Figures
@@ -270,7 +271,7 @@ def put_in_group(case: Case, group: str, count: int) -> None:
 
 
 def kill_next_job(case: Case) -> None:
-    id = case.machine.tubes["t"].find_next()[1]
+    id = find_next(case.machine.tubes["t"])[1]
     case.take_job()
     case.perform(o.DeadLetter([(id, 0)]))
 

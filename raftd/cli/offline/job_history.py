@@ -17,15 +17,9 @@ from raftd.cli.support.job_output import format_children, format_headers
 from raftd.cli.support.times import format_log_time
 from raftd.errors import CommandRefused
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import (
-    NO_NODE,
-    WAITING_MS,
-    Job,
-    JobEventKind,
-    JobState,
-    RunSessions,
-    SessionKey,
-)
+from raftd.jobs.model.job import WAITING_MS, Job, JobState, SessionKey
+from raftd.jobs.model.job_events import JobEventKind, RunSessions
+from raftd.jobs.model.session import NO_NODE
 from raftd.jobs.tracking.tables import NO_DETAILS
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import read_consistently, read_log

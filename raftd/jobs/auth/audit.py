@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from raftd.jobs.model import NO_NODE, AnySession, ClientSession
+from raftd.jobs.model.session import NO_NODE, AnySession, ClientSession
 from raftd.jobs.state import Queue
 from raftd.schema import users as g
 from raftd.schema.levels import ACCESS_LEVEL

@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftd.jobs.model import AnySession, ConnectionSession, Job, JobState, Tube
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.session import AnySession, ConnectionSession
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o

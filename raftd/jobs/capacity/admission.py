@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftd.jobs.auth.users import User
 from raftd.jobs.capacity.costs import Cost
-from raftd.jobs.model import AnySession
+from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import enforcement
 from raftd.jobs.state import Queue
 from raftd.schema import replies as r

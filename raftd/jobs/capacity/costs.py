@@ -10,7 +10,7 @@ from msgspec import Struct
 from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.value_table import value_bytes
-from raftd.jobs.model import Job, Value
+from raftd.jobs.model.job import Job, Value
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import dependencies
 from raftd.limits import MIN_STORED_BODY_BYTES

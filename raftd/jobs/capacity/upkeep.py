@@ -9,7 +9,7 @@ from typing import cast
 from raftd.jobs.capacity import memory_estimate, sizes, values
 from raftd.jobs.capacity.kept import Holding, Kept
 from raftd.jobs.capacity.space import DIAGNOSIS_DIVISOR, OUTCOMES_DIVISOR, SUFFICIENT_PERCENT
-from raftd.jobs.model import Value
+from raftd.jobs.model.job import Value
 from raftd.jobs.state import Queue
 from raftd.schema.commands import DiskSpace, LowMemory, MemoryLimit
 from raftd.schema.levels import VERSION_0_4_LEVEL

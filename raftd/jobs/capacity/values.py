@@ -10,15 +10,8 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from raftd.jobs import placement, reservations
-from raftd.jobs.model import (
-    NO_ACTIVITY,
-    Job,
-    JobEventKind,
-    JobState,
-    SessionKey,
-    Value,
-    share_number,
-)
+from raftd.jobs.model.job import NO_ACTIVITY, Job, JobState, SessionKey, Value, share_number
+from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import enforcement
 from raftd.jobs.state import Queue
 from raftd.schema.operations import Put

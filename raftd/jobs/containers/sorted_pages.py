@@ -10,7 +10,7 @@ thousand pages hold up to half a million items.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, islice
 from typing import Any, Generic, Protocol, TypeVar
@@ -124,7 +124,7 @@ class SortedPages(Generic[T]):
             pages.insert(page_index + 1, upper)
             lasts.insert(page_index, page[-1])
 
-    def add_all(self, items: list[T]) -> None:
+    def add_all(self, items: Sequence[T]) -> None:
         """Add ascending items. This is fast if they are greater than all existing items."""
         index = 0
         while index < len(items):

@@ -5,7 +5,8 @@ from __future__ import annotations
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.kept import Kept
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.model import JobIndex, Value
+from raftd.jobs.model.job import Value
+from raftd.jobs.model.tube import JobIndex
 from raftd.limits import MIN_STORED_BODY_BYTES
 
 

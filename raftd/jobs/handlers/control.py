@@ -5,7 +5,9 @@ from __future__ import annotations
 from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.model import AnySession, Job, JobEventKind, JobState
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import enforcement
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue

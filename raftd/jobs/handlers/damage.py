@@ -7,7 +7,9 @@ either. Its worker has never seen it, so no attempt fails.
 from __future__ import annotations
 
 from raftd.jobs import placement, reservations
-from raftd.jobs.model import GatewayState, JobEventKind, JobState, Wait
+from raftd.jobs.model.job import JobState
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import GatewayState, Wait
 from raftd.jobs.policies import enforcement
 from raftd.jobs.sessions import subscriptions
 from raftd.jobs.state import Queue

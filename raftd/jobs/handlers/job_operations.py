@@ -9,7 +9,9 @@ from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.handlers import control, parents
-from raftd.jobs.model import AnySession, Job, JobEventKind, JobState
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts

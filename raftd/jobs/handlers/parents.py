@@ -6,7 +6,9 @@ from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.handlers import control
-from raftd.jobs.model import AnySession, Job, JobEventKind
+from raftd.jobs.model.job import Job
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import enforcement
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import dependencies

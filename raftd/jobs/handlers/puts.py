@@ -15,7 +15,10 @@ from raftd.jobs.capacity.costs import Cost
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.handlers import job_operations, parents
-from raftd.jobs.model import AnySession, ConnectionSession, Job, JobEventKind, JobState, Tube
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import AnySession, ConnectionSession
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c

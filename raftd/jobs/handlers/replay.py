@@ -11,7 +11,9 @@ from collections.abc import Callable
 from raftd.jobs import placement, reservations
 from raftd.jobs.auth import audit
 from raftd.jobs.handlers import job_operations
-from raftd.jobs.model import AnySession, Job, JobEventKind, JobState
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import cast
 
 from raftd.jobs.handlers import damage, transitions
-from raftd.jobs.model import ClientSession, GatewayState
+from raftd.jobs.model.session import ClientSession, GatewayState
 from raftd.jobs.sessions import subscriptions
 from raftd.jobs.sessions.waits import find_reserved_jobs, join_queues, send_reply
 from raftd.jobs.state import Queue

@@ -15,7 +15,8 @@ from raftd.jobs import placement
 from raftd.jobs.auth import permissions
 from raftd.jobs.capacity.costs import Cost
 from raftd.jobs.handlers import puts
-from raftd.jobs.model import ConnectionSession, GatewayState, Tube
+from raftd.jobs.model.session import ConnectionSession, GatewayState
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import replies as r

@@ -15,7 +15,8 @@ from raftd.jobs.auth.users import User
 from raftd.jobs.capacity import admission, costs, sizes
 from raftd.jobs.capacity.costs import Cost
 from raftd.jobs.containers.schedule_table import Schedule, plan_bytes
-from raftd.jobs.model import AnySession, JobState
+from raftd.jobs.model.job import JobState
+from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies.defaults import apply_defaults
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o

@@ -28,7 +28,7 @@ from raftd.jobs.auth.permissions import (
 from raftd.jobs.handlers import job_operations as jobs
 from raftd.jobs.handlers import puts, replay, runs, schedules
 from raftd.jobs.handlers import tube_operations as tubes
-from raftd.jobs.model import AnySession, ClientSession, ConnectionSession
+from raftd.jobs.model.session import AnySession, ClientSession, ConnectionSession
 from raftd.jobs.sessions import clients, connections, subscriptions
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c

@@ -5,7 +5,9 @@ from __future__ import annotations
 from raftd.jobs import reservations
 from raftd.jobs.auth import audit, permissions
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import AnySession, ClientSession, JobEventKind, Tube
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import AnySession, ClientSession
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import enforcement, tube_expiry
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_SESSION_TUBES

@@ -15,7 +15,9 @@ from operator import gt
 
 from raftd.jobs import placement, reservations
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import Job, JobEventKind, JobState, SessionKey, Tube
+from raftd.jobs.model.job import Job, JobState, SessionKey
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import records, tube_expiry
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import dependencies, groups

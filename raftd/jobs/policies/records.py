@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import Job, PolicyRecord, Tube
+from raftd.jobs.model.job import Job
+from raftd.jobs.model.policy_record import PolicyRecord
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies.results import MAX_FINISHED_BYTES, MAX_OLD_FINISHED_BYTES, FinishedJob
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import groups

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import Lease, Tube
+from raftd.jobs.model.tube import Lease, Tube
 from raftd.jobs.state import Queue
 from raftd.schema.policy import NO_POLICY
 

@@ -14,7 +14,7 @@ receives no jobs but keeps its reservations. It expires after the session timeou
 from __future__ import annotations
 
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import ClientSession, GatewayState
+from raftd.jobs.model.session import ClientSession, GatewayState
 from raftd.jobs.policies import tube_expiry
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue

@@ -11,7 +11,10 @@ from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.budget import COSTS_BEFORE_LEVEL_2
 from raftd.jobs.containers.timers import Kind, Timer
-from raftd.jobs.model import ConnectionSession, GatewayState, Job, JobEventKind, JobState, Tube
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import ConnectionSession, GatewayState
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import enforcement, tube_expiry
 from raftd.jobs.sessions import clients
 from raftd.jobs.state import Queue

@@ -9,7 +9,7 @@ from collections import deque
 
 from raftd.jobs import reservations
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import ClientSession, ConnectionSession, Wait
+from raftd.jobs.model.session import ClientSession, ConnectionSession, Wait
 from raftd.jobs.policies import tube_expiry
 from raftd.jobs.sessions import connections, waits
 from raftd.jobs.state import Queue

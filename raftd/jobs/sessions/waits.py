@@ -8,7 +8,8 @@ from itertools import islice
 from raftd.jobs.auth import permissions
 from raftd.jobs.containers.text_size import header_bytes
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import NO_NODE, ClientSession, Job, JobState, Wait
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.session import NO_NODE, ClientSession, Wait
 from raftd.jobs.policies import tube_expiry
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, MutableMapping
 from typing import Any
 
+from raftd.jobs.model.group import TubeGroups
 from raftd.jobs.state import Queue
-from raftd.jobs.workflows.tables import TubeGroups
 
 #: Maximum number of objects that one step frees.
 _FREED_PER_STEP = 64

@@ -13,11 +13,12 @@ import msgspec
 from raftd.jobs.auth.users import Token
 from raftd.jobs.capacity.space import Space
 from raftd.jobs.containers.idempotency_keys import KeyUse
-from raftd.jobs.model import JobState, Lease, StoredBody
+from raftd.jobs.model.group import GroupRules
+from raftd.jobs.model.job import JobState, StoredBody
+from raftd.jobs.model.tube import Lease
 from raftd.jobs.policies.results import FinishedJob
 from raftd.jobs.tracking.endings import Ending
 from raftd.jobs.tracking.tables import AttemptState, JobDetails
-from raftd.jobs.workflows.tables import GroupRules
 from raftd.schema.commands import LowMemory, Settings
 from raftd.schema.levels import Since
 from raftd.schema.operations import Plan

@@ -20,22 +20,17 @@ from raftd.jobs.containers.schedule_table import Schedule
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import (
-    NO_ACTIVITY,
+from raftd.jobs.model.job import NO_ACTIVITY, URGENT_PRI, Activity, Job, JobState, share_number
+from raftd.jobs.model.policy_record import PolicyRecord
+from raftd.jobs.model.session import (
     NO_NODE,
-    URGENT_PRI,
-    Activity,
     AnySession,
     ClientSession,
     ConnectionSession,
     GatewayState,
-    Job,
-    JobState,
-    PolicyRecord,
-    Tube,
     Wait,
-    share_number,
 )
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import records
 from raftd.jobs.sessions import waits
 from raftd.jobs.snapshot import format as p

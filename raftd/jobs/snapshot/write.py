@@ -15,7 +15,9 @@ from zlib import crc32
 import msgspec
 
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import AnySession, ConnectionSession, JobState, StoredBody, Tube, Value, Wait
+from raftd.jobs.model.job import JobState, StoredBody, Value
+from raftd.jobs.model.session import AnySession, ConnectionSession, Wait
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies.results import OLD_FIELDS
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue

@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import ClientSession, Job
+from raftd.jobs.model.job import Job
+from raftd.jobs.model.session import ClientSession
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.tables import AttemptState
 from raftd.limits import MAX_FAILED_ATTEMPT_LENGTH, MAX_FAILED_ATTEMPTS, MAX_TRACEBACK_LENGTH

@@ -10,7 +10,7 @@ import re
 from hashlib import blake2b
 from typing import NamedTuple
 
-from raftd.jobs.model import Job, JobState
+from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.state import Queue
 from raftd.limits import ERROR_KIND_LENGTH, MAX_FAILED_ATTEMPT_LENGTH
 

@@ -10,7 +10,7 @@ from collections.abc import Container
 from contextlib import suppress
 from typing import NamedTuple
 
-from raftd.jobs.model import Job, JobState, StoredBody
+from raftd.jobs.model.job import Job, JobState, StoredBody
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.error_kinds import classify, find_last_error
 from raftd.jobs.workflows import dependencies

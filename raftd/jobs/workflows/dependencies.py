@@ -13,7 +13,7 @@ from array import array
 from bisect import bisect_left
 
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import WAITING_MS, Job
+from raftd.jobs.model.job import WAITING_MS, Job
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows.tables import Parent

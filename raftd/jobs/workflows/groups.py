@@ -1,8 +1,8 @@
-"""The transitions of jobs in groups. Callers skip them if the job's tube has no groups.
+"""Groups: whose turn it is, and the transitions of their jobs.
 
-Each function updates the job's group and then calls `_refresh`, which alone decides whether the
-group is blocked. Only the next job of each group is indexed for dispatching, so the length of one
-group does not affect the others.
+Callers skip the transitions if the job's tube has no groups. Each transition updates the job's
+group and then calls `_refresh`, which alone decides whether the group is blocked. Only the next job
+of each group is indexed for dispatching, so the length of one group does not affect the others.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ from __future__ import annotations
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import Job, JobState, Tube
+from raftd.jobs.model.group import LARGE_GROUP_JOBS, Group, GroupRules, Member, TubeGroups
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import Queue
-from raftd.jobs.workflows.tables import LARGE_GROUP_JOBS, Group, GroupRules, Member, TubeGroups
 from raftd.schema.levels import VERSION_0_4_LEVEL
 
 #: The position of a job that returns to the group that it held, or is put back.
@@ -23,6 +24,21 @@ _READY = JobState.READY  # avoids a slow enum lookup
 def _groups(tube: Tube) -> TubeGroups:
     assert tube.groups is not None, "the tube of a group has a table of groups (I48)"
     return tube.groups
+
+
+def find_next(tube: Tube) -> tuple[int, int] | None:
+    """Return the (priority, id) of the ready job whose turn it is, or None."""
+    job = tube.ungrouped.min()
+    first = (job.pri, job.id) if job is not None else None
+    return first if tube.groups is None else select_next(tube.groups, first)
+
+
+def select_next(groups: TubeGroups, ungrouped: tuple[int, int] | None) -> tuple[int, int] | None:
+    """Return the (priority, id) of the next job, given the first job without a group."""
+    head = groups.heads.min()
+    if head is None or (ungrouped and (ungrouped[0], groups.turn, ungrouped[1]) < head):
+        return ungrouped
+    return head[0], head[2]
 
 
 def _refresh(queue: Queue, tube: Tube, group: Group) -> None:

@@ -1,109 +1,15 @@
-"""The data of groups, parent jobs and successors."""
+"""The state of parent jobs and replacements, and the group of each job."""
 
 from __future__ import annotations
 
 from array import array
-from heapq import nlargest
-from itertools import chain, islice
 
 from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.side_tables import SideTable, SideTables
-from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.schema.policy import Policy
+from raftd.jobs.model.group import Member
 from raftd.schema.replies import Children
-
-#: Minimum size of the groups that are listed separately, so that the largest are found quickly.
-LARGE_GROUP_JOBS = 16
-#: Maximum number of groups that are compared to find the largest.
-MAX_COMPARED_GROUPS = 20_000
-
-
-class GroupRules(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The fields of a policy that apply to groups."""
-
-    since = 8
-
-    concurrency: int = 0
-    is_ordered: bool = False
-    holds_on_dead: bool = False
-
-    @classmethod
-    def from_policy(cls, policy: Policy | None) -> GroupRules:
-        if policy is None:
-            return cls()
-        return cls(policy.group_concurrency, policy.is_ordered, policy.holds_on_dead)
-
-
-class Group(Struct, gc=False):
-    """The jobs of a tube that have the same group name. It exists while it has jobs or is held.
-
-    Groups are served in ascending order of `turn`, the last reservation token at the time when the
-    group was created or last served. `held_by` is the id of the dead or buried job that stops the
-    group, or 0.
-
-    `ready` has the ready jobs as (priority, id). `line` has the jobs that have become due and have
-    not stopped, as (position, id). Both are kept under all rules, so that a change of the policy
-    takes constant time for each group. `head` is the group's item in `TubeGroups.heads`, and
-    `blocked` the number of ready jobs that its rules withhold.
-    """
-
-    name: str
-    rules: GroupRules
-    turn: int
-    held_by: int
-    ready: SortedPages[tuple[int, int]]
-    line: SortedPages[tuple[int, int]]
-    jobs: int = 0
-    reserved: int = 0
-    blocked: int = 0
-    head: tuple[int, int, int] | None = None
-
-
-class Member(Struct, gc=False):
-    """A job's place in its group. `position` is 0 while the job is not in the group's line.
-
-    `holds` is the tube in which the job stops its group, or "". It differs from the job's tube if
-    the job is a dead letter.
-    """
-
-    group: Group
-    position: int = 0
-    holds: str = ""
-
-
-class TubeGroups:
-    """The groups of a tube. `turn` is the turn of the jobs without a group."""
-
-    def __init__(self, rules: GroupRules, turn: int) -> None:
-        self.rules = rules
-        self.turn = turn
-        self.by_name: dict[str, Group] = {}  # in order of creation
-        self.large: dict[str, Group] = {}
-        #: The ready jobs of all groups, as (priority, id).
-        self.ready: SortedPages[tuple[int, int]] = SortedPages()
-        #: The next job of each group that is not blocked, as (priority, turn, id).
-        self.heads: SortedPages[tuple[int, int, int]] = SortedPages()
-        self.blocked = 0
-        self.last_position = 0
-        #: The groups that may still have earlier rules, and the time of the timer that updates one.
-        self.outdated: list[str] = []
-        self.timer_ms: int | None = None
-
-    def select_next(self, ungrouped: tuple[int, int] | None) -> tuple[int, int] | None:
-        """Return the (priority, id) of the next job, given the first job without a group."""
-        head = self.heads.min()
-        if head is None or (ungrouped and (ungrouped[0], self.turn, ungrouped[1]) < head):
-            return ungrouped
-        return head[0], head[2]
-
-    def find_largest(self, count: int) -> list[Group]:
-        """Return the `count` largest of the first `MAX_COMPARED_GROUPS` groups, large ones
-        first."""
-        small = (group for group in self.by_name.values() if group.jobs < LARGE_GROUP_JOBS)
-        groups = chain(self.large.values(), small if len(self.large) < count else ())
-        return nlargest(count, islice(groups, MAX_COMPARED_GROUPS), key=lambda group: group.jobs)
 
 
 class Parent(Struct, gc=False):

@@ -21,7 +21,7 @@ from rich.table import Table
 from raftd.jobs.budget import COSTS
 from raftd.jobs.capacity.space import MAX_KEPT_DIVISOR
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import JobState
+from raftd.jobs.model.job import JobState
 from raftd.jobs.policies.results import FinishedJob
 from raftd.jobs.state import AddressedReply
 from raftd.jobs.tracking.search import select_jobs

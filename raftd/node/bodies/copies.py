@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import partial
 
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.node.bodies.reader import BodyReader, OnBody, is_content
 from raftd.node.environment import Transport
 from raftd.node.state import NodeState

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from raftd.common.note import Note
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.storage.bodies import BodyFiles, body_path
 
 #: Called with a body, or with None if it is unavailable.

@@ -16,7 +16,7 @@ from zlib import crc32
 
 from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, StoredBody
+from raftd.jobs.model.job import Job, StoredBody
 from raftd.node.bodies.copies import BodyCopies
 from raftd.node.bodies.writer import BodyWriter, find_stored_jobs
 from raftd.node.state import NodeState

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from zlib import crc32
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, StoredBody
+from raftd.jobs.model.job import Job, StoredBody
 from raftd.node.bodies.reader import BodyReader
 from raftd.node.state import NodeState
 from raftd.schema.levels import VERSION_0_3_LEVEL

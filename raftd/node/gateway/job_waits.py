@@ -15,7 +15,7 @@ from typing import Any
 from raftd.jobs.budget import LINE_STEPS, RESULT_BYTES_PER_STEP
 from raftd.jobs.capacity import values
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import JobState, Value
+from raftd.jobs.model.job import JobState, Value
 from raftd.limits import MAX_WAIT_MS, MAX_WAITS
 from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.node.state import NodeState

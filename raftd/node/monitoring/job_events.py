@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import WAITING_MS, Job, JobEventKind, JobState, RunSessions, SessionKey
+from raftd.jobs.model.job import WAITING_MS, Job, JobState, SessionKey
+from raftd.jobs.model.job_events import JobEventKind, RunSessions
 from raftd.jobs.state import MeasurementListener, ignore_job_event
 from raftd.node.monitoring.job_observer import JobObserver
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX

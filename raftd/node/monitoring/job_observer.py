@@ -12,7 +12,10 @@ from itertools import islice
 from typing import TypeVar
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import NO_NODE, Job, JobEventKind, JobState, Tube, Wait
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import NO_NODE, Wait
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import MeasurementListener
 from raftd.jobs.tracking.error_kinds import find_last_error
 from raftd.limits import MAX_FAILED_ATTEMPT_LENGTH

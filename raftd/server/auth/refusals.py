@@ -12,7 +12,7 @@ from typing import Any
 
 from raftd.jobs.auth.permissions import Need, Requirement
 from raftd.jobs.handlers.transitions import TRANSITIONS
-from raftd.jobs.model import JobState
+from raftd.jobs.model.job import JobState
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema.users import ALL_TUBES, Patterns, Right

@@ -16,13 +16,15 @@ from raftd.jobs.containers.schedule_table import without_body
 from raftd.jobs.handlers import replay
 from raftd.jobs.handlers.schedules import with_defaults
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, JobState, Tube, Value
+from raftd.jobs.model.group import MAX_COMPARED_GROUPS
+from raftd.jobs.model.job import Job, JobState, Value
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies.records import read_unique_job
 from raftd.jobs.queries import Query
 from raftd.jobs.sessions.waits import find_running_since_ms
 from raftd.jobs.tracking import attempts
 from raftd.jobs.workflows import dependencies
-from raftd.jobs.workflows.tables import MAX_COMPARED_GROUPS
+from raftd.jobs.workflows.groups import find_next
 from raftd.limits import MAX_CHILDREN_SCANNED, MAX_COUNTED_JOBS
 from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.state import NodeState
@@ -126,7 +128,11 @@ def _find_next(view: _View, read: w.NextRequest) -> w.JobFound:
     tube = view.machine.tubes.get(read.tube)
     if tube is None:
         return w.JobFound(None)
-    queues = {"ready": tube.find_next, "delayed": tube.delayed.min, "buried": tube.buried.min}
+    queues = {
+        "ready": lambda: find_next(tube),
+        "delayed": tube.delayed.min,
+        "buried": tube.buried.min,
+    }
     first = queues[read.state]() if read.state in queues else None
     return _to_job_reply(view, view.machine.jobs[first[1]] if first is not None else None)
 

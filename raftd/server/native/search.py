@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from raftd.jobs.budget import SCANNED_STEPS, SEARCH_STEPS
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.jobs.tracking.search import body_contains, select_jobs
 from raftd.limits import MAX_FOUND_JOBS, MAX_SEARCHED_BYTES
 from raftd.node.gateway.ordered_channel import Done, OrderedChannel

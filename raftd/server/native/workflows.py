@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Container
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, JobState
+from raftd.jobs.model.group import Group
+from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.workflows import groups
-from raftd.jobs.workflows.tables import Group
 from raftd.limits import MAX_CHILDREN_SCANNED, MAX_DELIVERED_BYTES, MAX_GROUPS_LISTED
 from raftd.wire import client as w
 

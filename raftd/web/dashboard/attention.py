@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple, get_args
 from msgspec import Struct
 
 from raftd.common.clock import Clock
-from raftd.jobs.model import Tube
+from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
 from raftd.schema.tube_purposes import find_purpose

@@ -18,7 +18,7 @@ import msgspec
 from twisted.internet import task
 
 from raftd.common.clock import Clock
-from raftd.jobs.model import Tube
+from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, count_stored_results
 from raftd.node.node import Node
 from raftd.server.auth.permissions import Permissions

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Tube
+from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.history import NodeHistory
 from raftd.schema.figures import Figures
 from raftd.schema.policy import NO_POLICY

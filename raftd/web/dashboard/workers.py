@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from heapq import nsmallest
 from itertools import chain, islice
+from typing import cast
 
 import msgspec
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import NO_NODE, AnySession, ClientSession, Tube, Wait
+from raftd.jobs.model.session import NO_NODE, AnySession, ClientSession, Wait
+from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.job_events import JobEventBuffer
 
 #: How long a client counts as a worker after its last reservation, in milliseconds.
@@ -44,7 +46,8 @@ def list_workers(
     """
     clients, gateways = machine.clients.sessions, machine.gateways
     jobs: dict[AnySession, list[int]] = {
-        waiter.session if isinstance(waiter, Wait) else waiter: [] for waiter in tube.waiters
+        waiter.session if isinstance(waiter, Wait) else cast(AnySession, waiter): []
+        for waiter in tube.waiters
     }
     since_ms = machine.now_ms - WORKER_ACTIVE_MS
     for node, number in events.find_workers(tube.name, since_ms, MAX_WORKERS_SCANNED):

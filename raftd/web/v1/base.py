@@ -9,7 +9,8 @@ import msgspec
 
 from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, Tube
+from raftd.jobs.model.job import Job
+from raftd.jobs.model.tube import Tube
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.node import Node

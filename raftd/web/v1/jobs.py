@@ -13,7 +13,7 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, JobState
+from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.policies.records import read_unique_job
 from raftd.jobs.tracking.attempts import find_time_limit_ms
 from raftd.limits import (

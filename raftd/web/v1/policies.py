@@ -11,7 +11,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.handlers import replay
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Tube
+from raftd.jobs.model.tube import Tube
 from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_REPLAY_JOBS, MAX_SEARCH_LENGTH
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -10,7 +10,8 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, JobState, StoredBody, Tube
+from raftd.jobs.model.job import Job, JobState, StoredBody
+from raftd.jobs.model.tube import Tube
 from raftd.limits import (
     MAX_COUNTED_JOBS,
     MAX_FIND_LENGTH,

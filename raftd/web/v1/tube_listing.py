@@ -20,7 +20,8 @@ import msgspec
 from raftd.common.clock import Clock
 from raftd.jobs.containers.sorted_pages import KeysOfPages
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import PRI_AND_ID, Job, Tube
+from raftd.jobs.model.job import Job
+from raftd.jobs.model.tube import PRI_AND_ID, Tube
 from raftd.jobs.workflows.groups import is_blocked
 from raftd.limits import MIN_ENDLESS_PAUSE_MS
 from raftd.node.monitoring.history import NodeHistory

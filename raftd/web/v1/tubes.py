@@ -9,7 +9,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job
+from raftd.jobs.model.job import Job
+from raftd.jobs.workflows.groups import find_next
 from raftd.limits import (
     ENDLESS_PAUSE_MS,
     MAX_JOBS_PER_OPERATION,
@@ -224,7 +225,7 @@ class TubeApi(QueueApi):
 
         def find(machine: StateMachine, now_ms: int) -> Job:
             tube = find_tube(machine, name)
-            first = tube.find_next() if state == "ready" else get_queue(tube, state).min()
+            first = find_next(tube) if state == "ready" else get_queue(tube, state).min()
             if first is None:
                 raise Rejected("no-such-job", f"The tube {name!r} has no {state} job.")
             return machine.jobs[first[1]]

@@ -15,7 +15,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import asdict, replace
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, JobEventKind, JobState
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.job_events import JobEventKind
 from raftd.limits import ERROR_KIND_LENGTH, MAX_GROUP_LENGTH, MAX_UNIQUE_KEY_LENGTH
 from raftd.node.monitoring import job_events
 from raftd.schema.figures import Figures

@@ -11,7 +11,8 @@ from raftd.jobs.budget import COSTS
 from raftd.jobs.capacity.kept import Kept
 from raftd.jobs.handlers import replay
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import JobEventKind, JobState
+from raftd.jobs.model.job import JobState
+from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import enforcement as policies
 from raftd.jobs.policies.results import MAX_EVICTIONS, FinishedJob, FinishedJobs
 from raftd.jobs.snapshot.read import load

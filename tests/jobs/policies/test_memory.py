@@ -8,7 +8,7 @@ import tracemalloc
 import pytest
 
 from raftd.jobs.capacity.memory_estimate import estimate_bytes
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.jobs.snapshot import read
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump

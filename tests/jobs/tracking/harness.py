@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.jobs.model import JobEventKind
+from raftd.jobs.model.job_events import JobEventKind
 from raftd.node.gateway.job_waits import find_outcome
 from raftd.schema import commands as c
 from raftd.schema import operations as o

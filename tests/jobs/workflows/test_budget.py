@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.jobs.model import Job
+from raftd.jobs.model.job import Job
 from raftd.jobs.sessions.waits import delivery_bytes
 from raftd.schema import commands as c
 from raftd.schema import operations as o

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.model import JobEventKind
+from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.tracking.search import select_jobs
 from raftd.schema import commands as c
 from raftd.schema import operations as o

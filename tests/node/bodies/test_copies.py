@@ -6,7 +6,7 @@ import errno
 
 import pytest
 
-from raftd.jobs.model import JobState
+from raftd.jobs.model.job import JobState
 from raftd.schema import replies as r
 from tests.node.bodies.harness import (
     body,

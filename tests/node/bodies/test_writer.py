@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.lab.sim.cluster import SimCluster
 from raftd.node.snapshots import compaction
 from raftd.schema import commands as c

@@ -6,7 +6,7 @@ import gc
 
 import pytest
 
-from raftd.jobs.model import JobEventKind
+from raftd.jobs.model.job_events import JobEventKind
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.schema import commands as c
 from tests.jobs.harness import Queue, put

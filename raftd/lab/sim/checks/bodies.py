@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, StoredBody
+from raftd.jobs.model.job import Job, StoredBody
 from raftd.jobs.state import AddressedReply
 from raftd.lab.sim.checks.records import RunRecord, require
 from raftd.lab.sim.environment.disk import MemoryFileSystem

@@ -11,8 +11,11 @@ from typing import Any
 import msgspec
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import ConnectionSession, Job, JobState, Tube
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.session import ConnectionSession
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.tracking.tables import AttemptState
+from raftd.jobs.workflows.groups import find_next
 from raftd.lab.sim.model import dependencies, groups, policies
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.model.sessions import unfinished
@@ -183,7 +186,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         "tubes with waiters and ready jobs": [
             tube.name
             for tube in machine.tubes.values()
-            if tube.waiters and tube.find_next() and not machine.is_limited(tube)
+            if tube.waiters and find_next(tube) and not machine.is_limited(tube)
         ],
         "watches": machine.watches,
         "undispatched": list(machine.undispatched),
@@ -262,7 +265,7 @@ def _describe_groups(tube: Tube) -> list[Any] | None:
         ]
         for name, group in tube.groups.by_name.items()
     ]
-    return [tube.blocked, (tube.find_next() or (0, 0))[1], tube.groups.turn, rows]
+    return [tube.blocked, (find_next(tube) or (0, 0))[1], tube.groups.turn, rows]
 
 
 def _describe_model_groups(model: Model, tube: str) -> list[Any] | None:

@@ -5,7 +5,7 @@ These requests follow the history check, so they are not recorded.
 
 from __future__ import annotations
 
-from raftd.jobs.model import Job, JobState
+from raftd.jobs.model.job import Job, JobState
 from raftd.lab.sim.checks.bodies import has_intact_copy
 from raftd.lab.sim.checks.records import require
 from raftd.lab.sim.clients.users import NODE_LOGIN

@@ -11,7 +11,7 @@ from typing import Any
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Value
+from raftd.jobs.model.job import Value
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.lab.sim.checks.records import require

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.jobs.model import StoredBody
+from raftd.jobs.model.job import StoredBody
 from raftd.lab.sim.faults.fault import Fault
 from raftd.lab.sim.simulation import Simulation
 from raftd.schema.levels import VERSION_0_4_LEVEL

@@ -10,7 +10,7 @@ from raftd.client.core.requests import Requests
 from raftd.jobs import reservations
 from raftd.jobs.handlers import requests
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import ClientSession, Wait
+from raftd.jobs.model.session import ClientSession, Wait
 from raftd.jobs.sessions import clients
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.schema import commands as c

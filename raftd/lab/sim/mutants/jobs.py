@@ -13,8 +13,9 @@ from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.handlers import runs, transitions
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import ConnectionSession as JobSession
-from raftd.jobs.model import JobState, Tube
+from raftd.jobs.model.job import JobState
+from raftd.jobs.model.session import ConnectionSession as JobSession
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import enforcement
 from raftd.jobs.sessions import connections
 from raftd.jobs.state import Queue

@@ -8,7 +8,8 @@ import msgspec
 
 from raftd.jobs import reservations
 from raftd.jobs.handlers import job_operations, schedules, transitions
-from raftd.jobs.model import JobEventKind, Tube
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import enforcement, records, tube_expiry
 from raftd.jobs.policies.results import FinishedJobs
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus

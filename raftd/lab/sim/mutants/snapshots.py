@@ -8,8 +8,8 @@ import msgspec
 
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import ClientSession
-from raftd.jobs.model import ConnectionSession as JobSession
+from raftd.jobs.model.session import ClientSession
+from raftd.jobs.model.session import ConnectionSession as JobSession
 from raftd.jobs.snapshot.read import Loader
 from raftd.lab.sim.mutants.registry import mutant
 

@@ -6,7 +6,9 @@ from typing import Any
 
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.handlers import transitions
-from raftd.jobs.model import Job, JobEventKind, Wait
+from raftd.jobs.model.job import Job
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import Wait
 from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts, search

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from raftd.jobs import reservations
 from raftd.jobs.handlers import parents, puts, transitions
-from raftd.jobs.model import Job
+from raftd.jobs.model.group import GroupRules
+from raftd.jobs.model.job import Job
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import dependencies, groups
-from raftd.jobs.workflows.tables import GroupRules, TubeGroups
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import mutant
@@ -21,9 +21,9 @@ _WORKFLOWS = Focus({"session workflow": 300, "session reserve": 150, "session fi
 _IMPORTS = Focus({"session import": 100, **_WORKFLOWS.events})
 
 
-@mutant("jobs without a group go first", TubeGroups, "select_next")
+@mutant("jobs without a group go first", groups, "select_next")
 def _jobs_without_a_group_go_first(original: Any) -> Any:
-    return lambda self, ungrouped: ungrouped or original(self, None)
+    return lambda table, ungrouped: ungrouped or original(table, None)
 
 
 @mutant("group limit ignored", GroupRules, "from_policy", focus=_WORKFLOWS)
