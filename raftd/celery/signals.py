@@ -55,7 +55,7 @@ def _is_raftd(transport: object) -> bool:
     return getattr(transport, "driver_type", None) == "raftd"
 
 
-def _has_successors(request: Any) -> bool:
+def _has_next_tasks(request: Any) -> bool:
     return any(request.get(name) for name in ("chain", "callbacks", "errbacks", "chord"))
 
 
@@ -157,7 +157,7 @@ def _task_ended(sender: Any, state: str | None, retval: object, **options: Any) 
     if job is None or attempt is None:
         return
     current_attempt.set(None)
-    if isinstance(retval, EncodeError) and _has_successors(sender.request):
+    if isinstance(retval, EncodeError) and _has_next_tasks(sender.request):
         _keep(sender, job, retval)
     # In other states, the task has handled the error, or its retry has been stored.
     elif attempt.error and (state in (states.FAILURE, states.REJECTED) or _completes_chord(sender)):
@@ -167,7 +167,7 @@ def _task_ended(sender: Any, state: str | None, retval: object, **options: Any) 
 def _internal_error_raised(sender: Any, request: Any, exception: Exception, **options: Any) -> None:
     """Handle an exception outside of a task's body, such as from sending the next task."""
     job = _find_job(request or {})
-    if job is not None and (isinstance(exception, RaftdError) or _has_successors(request)):
+    if job is not None and (isinstance(exception, RaftdError) or _has_next_tasks(request)):
         _keep(sender, job, exception)
 
 

@@ -118,7 +118,9 @@ def remove(
     id, tube, tracking, workflows = job.id, job.tube, queue.tracking, queue.workflows
     if tube.groups is not None:
         groups.job_removed(queue, job)
-    if outcome and (workflows.parent_ids.count or workflows.parents.count or workflows.successors):
+    if outcome and (
+        workflows.parent_ids.count or workflows.parents.count or workflows.replacements
+    ):
         dependencies.job_removed(queue, job, outcome)
     del queue.jobs[id]
     if job.activity is not NO_ACTIVITY:

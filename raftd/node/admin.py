@@ -135,7 +135,7 @@ class Administration:
                         lambda configuration: promote(configuration, node, is_caught_up), on_result
                     )
                 case RemoveMember(node=node) if (
-                    node == self._raft.node and self._raft.leadership.find_successor()
+                    node == self._raft.node and self._raft.leadership.find_transfer_target()
                 ):
                     self._transfer_and_resubmit(request, on_result)
                 case RemoveMember(node=node):
@@ -156,7 +156,7 @@ class Administration:
         This node would be unable to report the result after removing itself.
         """
         self._begin_transfer(
-            self._raft.leadership.find_successor(),
+            self._raft.leadership.find_transfer_target(),
             lambda result: (
                 on_result(result) if self._raft.is_leader else self.submit(request, on_result)
             ),

@@ -263,13 +263,13 @@ class Node(NodeState):
         self.wake()
 
     def _transfer_leadership(self, done: Callable[[], None]) -> None:
-        successor = (
-            self.raft.leadership.find_successor()
+        target = (
+            self.raft.leadership.find_transfer_target()
             if self.raft.is_leader and not self._stopped
             else 0
         )
-        if successor:
-            self.administer(TransferLeadership(successor), lambda result: done())
+        if target:
+            self.administer(TransferLeadership(target), lambda result: done())
         else:
             done()
 

@@ -125,7 +125,7 @@ class Raft(RaftState):
     @property
     def is_transferring(self) -> bool:
         """Whether this leader is transferring leadership."""
-        return self._leader is not None and self._leader.leadership.successor != 0
+        return self._leader is not None and self._leader.leadership.transfer_target != 0
 
     # -- input --------------------------------------------------------------------------------
 

@@ -43,8 +43,8 @@ class Leader:
     def propose(self, proposals: Sequence[tuple[EntryKind, bytes]]) -> int:
         """Append entries and return the index of the last one. Raises Overloaded (R19)."""
         # R32: new entries would keep the target behind, so it could not win its election.
-        if successor := self.leadership.successor:
-            raise Overloaded(f"leadership is being transferred to node {successor}")
+        if target := self.leadership.transfer_target:
+            raise Overloaded(f"leadership is being transferred to node {target}")
         # R19: without a limit, a leader that cannot commit would fill its memory with proposals.
         if uncommitted := self.uncommitted_bytes:
             size = sum(len(data) + ENTRY_OVERHEAD_BYTES for _, data in proposals)
@@ -85,7 +85,7 @@ class Leader:
             raft.config.heartbeat_ticks - self._heartbeat_elapsed_ticks,
             raft.election_ticks - raft.elapsed_ticks,
         )
-        if self.leadership.successor:
+        if self.leadership.transfer_target:
             ticks = min(ticks, self.leadership.timeout_tick - raft.tick_count)
         oldest = raft.writes.oldest_tick
         if oldest is not None:
@@ -194,7 +194,7 @@ class Leader:
         leadership = self.leadership
         return bool(
             self.reads.count
-            or leadership.successor
+            or leadership.transfer_target
             or leadership.must_step_down
             or self.replication.has_work()
         )
@@ -207,7 +207,7 @@ class Leader:
             if raft.has_committed_in_term and self.reads.start_round(raft.log.commit_index):
                 self._release_reads()
                 replication.schedule_messages(raft.peers)
-        if self.leadership.successor:
+        if self.leadership.transfer_target:
             self.leadership.advance_transfer()
         replication.replicate(self.reads.round)
         if self.leadership.must_step_down:

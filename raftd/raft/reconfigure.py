@@ -34,7 +34,7 @@ class Leadership:
         self._replication = replication
         self._append_entries = append
         #: The target of the current transfer, or 0. No entries are proposed during a transfer.
-        self.successor = 0
+        self.transfer_target = 0
         #: The tick at which the current transfer is canceled.
         self.timeout_tick = 0
         self._is_timeout_now_sent = False
@@ -75,35 +75,35 @@ class Leadership:
             raise AdminRefused(
                 AdminOutcome.NOT_ACTIVE, f"no reply from node {target} within an election timeout"
             )
-        self.successor = target
+        self.transfer_target = target
         self.timeout_tick = raft.tick_count + raft.election_ticks
         self._is_timeout_now_sent = False
 
     def _check_no_transfer(self) -> None:
-        if self.successor:
+        if self.transfer_target:
             raise AdminRefused(
                 AdminOutcome.TRANSFER_IN_PROGRESS,
-                f"leadership is being transferred to node {self.successor}; try again later",
+                f"leadership is being transferred to node {self.transfer_target}; try again later",
             )
 
-    def find_successor(self) -> int:
+    def find_transfer_target(self) -> int:
         """Return the active voter with the most complete log, or 0 if no voter is active."""
         active = filter(self._is_active, sorted(self._raft.membership.latest.voters))
         return max(active, key=lambda peer: self._replication.progress[peer].match_index, default=0)
 
     def advance_transfer(self) -> None:
-        """Send TimeoutNow once the successor has the whole log."""
+        """Send TimeoutNow once the target has the whole log."""
         if self._is_timeout_now_sent:
             return
-        progress = self._replication.progress.get(self.successor)
+        progress = self._replication.progress.get(self.transfer_target)
         if progress is not None and progress.match_index == self._raft.log.last_index:
             self._is_timeout_now_sent = True
-            self._raft.send(self.successor, TimeoutNow(self._raft.term))
+            self._raft.send(self.transfer_target, TimeoutNow(self._raft.term))
 
     def tick(self) -> None:
         """Cancel a transfer that has timed out, and start one if the disk is filling up."""
-        if self.successor and self._raft.tick_count >= self.timeout_tick:
-            self.successor = 0
+        if self.transfer_target and self._raft.tick_count >= self.timeout_tick:
+            self.transfer_target = 0
         if self._raft.room.is_limited:
             self._hand_over()
 
@@ -112,7 +112,7 @@ class Leadership:
     def _hand_over(self) -> None:
         """Transfer leadership to a voter with more room, if only the reserve is left (R37)."""
         raft, room, followers = self._raft, self._raft.room, self._replication.progress
-        if self.successor or raft.tick_count < self._hand_over_tick:
+        if self.transfer_target or raft.tick_count < self._hand_over_tick:
             return
         is_in_reserve = raft.is_low_on_disk and room.free_bytes < room.reserve_bytes
         if not (is_in_reserve or room.refused_bytes):

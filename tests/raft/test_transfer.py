@@ -107,7 +107,7 @@ def test_r32_inactive_target_and_second_transfer_are_rejected():
     cluster.tick(T)
     with expect_refusal(AdminOutcome.NOT_ACTIVE):
         cluster[1].leadership.transfer(3)
-    assert cluster[1].leadership.find_successor() == 2
+    assert cluster[1].leadership.find_transfer_target() == 2
     cluster[1].leadership.transfer(2)
     with expect_refusal(AdminOutcome.TRANSFER_IN_PROGRESS):
         cluster[1].leadership.transfer(2)

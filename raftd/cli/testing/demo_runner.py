@@ -43,7 +43,7 @@ class Kill(msgspec.Struct, frozen=True):
     """A killed leader (`node`), and the longest gap between acknowledged puts."""
 
     node: int
-    successor: int
+    new_leader: int
     interruption_s: float
 
 
@@ -127,11 +127,11 @@ class Demo:
         killed_s = time.monotonic()
         self._cluster.kill(leader)
         self._print(f"[bold red]killed the leader, node {leader}[/] (SIGKILL)")
-        successor = self._wait_for(self._cluster.find_leader, "a new leader")
-        self._print(f"node {successor} is the new leader")
+        new_leader = self._wait_for(self._cluster.find_leader, "a new leader")
+        self._print(f"node {new_leader} is the new leader")
         self._run_load(killed_s + _LOAD_AFTER_KILL_S - time.monotonic())
         interruption_s = self._load.longest_gap_s(killed_s, time.monotonic())
-        self._kills.append(Kill(leader, successor, interruption_s))
+        self._kills.append(Kill(leader, new_leader, interruption_s))
         self._print(f"no put was acknowledged for {interruption_s:.2f} s; restarting node {leader}")
         self._cluster.start(leader)
         wait_for(lambda: self._cluster.stats(leader), description=f"node {leader} to start")
@@ -204,7 +204,7 @@ class Demo:
         for number, kill in enumerate(self._kills, 1):
             table.add_row(
                 f"interruption of puts after kill {number} "
-                f"(new leader: node {kill.successor} instead of {kill.node})",
+                f"(new leader: node {kill.new_leader} instead of {kill.node})",
                 f"{kill.interruption_s:.2f} s",
             )
         table.add_row("puts without a reply (outcome unknown)", f"{load.unanswered_puts:,}")

@@ -185,7 +185,7 @@ def _put_replacing(
     tube, new = queue.tube(put.tube), _limit_delay(put.jobs[0], unique, 0)
     if old is not None:
         records.free_unique_key(queue, old)
-        queue.workflows.successors[old.id] = queue.last_id + 1
+        queue.workflows.replacements[old.id] = queue.last_id + 1
     id = placement.insert(queue, tube, new, [new.body], [session.key], put, old is not None)
     return r.InsertedMany(id, 1, False)
 

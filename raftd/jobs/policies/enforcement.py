@@ -261,7 +261,7 @@ def requeue(
     if queue.policy_record(job).has_expired and records.find_ttl_ms(queue, job):
         _report_event(queue, job, event, session)
         _expire(queue, job)
-    elif queue.workflows.successors and dependencies.is_superseded(queue, job):
+    elif queue.workflows.replacements and dependencies.is_superseded(queue, job):
         _report_event(queue, job, event, session)
         discard(queue, job, JobEventKind.SUPERSEDED)
         reservations.reservation_ended(queue, job.tube)

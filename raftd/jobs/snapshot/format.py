@@ -468,8 +468,8 @@ class ParentIdsPiece(Piece, frozen=True, tag=48):
     rows: list[tuple[int, int]]
 
 
-class SuccessorsPiece(Piece, frozen=True, tag=49):
-    """Jobs that were replaced while they were reserved: (job, successor)."""
+class ReplacementsPiece(Piece, frozen=True, tag=49):
+    """Jobs that were replaced while they were reserved: (job, replacement)."""
 
     since = 8
 
@@ -532,7 +532,7 @@ SideTablePiece = (
 )
 CapacityPiece = SpacePiece | ValuesPiece | OwnedEndingsPiece | ScheduleOwnersPiece
 GroupPiece = GroupsPiece | OutdatedGroupsPiece | MembersPiece
-DependencyPiece = ParentPiece | SuccessorsPiece
+DependencyPiece = ParentPiece | ReplacementsPiece
 TrackingPiece = CancelledPiece | EndingsPiece
 #: Pieces that hold session state.
 SessionStatePiece = (

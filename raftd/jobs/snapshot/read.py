@@ -165,7 +165,7 @@ class Loader:
                 self._load_tracking(piece)
             case p.GroupsPiece() | p.OutdatedGroupsPiece() | p.MembersPiece():
                 self._load_groups(piece)
-            case p.ParentPiece() | p.SuccessorsPiece():
+            case p.ParentPiece() | p.ReplacementsPiece():
                 self._load_dependencies(piece)
             case p.SpacePiece() | p.ValuesPiece() | p.OwnedEndingsPiece() | p.ScheduleOwnersPiece():
                 self._load_capacity(piece)
@@ -320,8 +320,8 @@ class Loader:
                 parent.children.extend(piece.children)
                 workflows.child_count += len(piece.children)
                 dependencies.set_timer(machine, piece.id, piece.timer_ms)
-            case p.SuccessorsPiece():
-                workflows.successors.update(piece.rows)
+            case p.ReplacementsPiece():
+                workflows.replacements.update(piece.rows)
 
     # -- sessions -----------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Jobs that wait for other jobs: a parent for its children, and a successor for a replaced job.
+"""Jobs that wait for other jobs: a parent for its children, and a replacement for a reserved job.
 
 Such a job is delayed without a timer (`Job.is_waiting`), so clients need no new state (I49). Its
 time to live starts when the wait ends.
@@ -88,8 +88,8 @@ def count_buried(queue: Queue, job: Job, change: int) -> None:
 
 def is_superseded(queue: Queue, job: Job) -> bool:
     """Return whether a replacement is waiting for `job`, and runs instead of its next attempt."""
-    successor = queue.jobs.get(queue.workflows.successors.get(job.id, 0))
-    return queue.level >= VERSION_0_4_LEVEL and successor is not None and successor.is_waiting
+    replacement = queue.jobs.get(queue.workflows.replacements.get(job.id, 0))
+    return queue.level >= VERSION_0_4_LEVEL and replacement is not None and replacement.is_waiting
 
 
 def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
@@ -98,9 +98,9 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     Only the first end of a job counts.
     """
     workflows = queue.workflows
-    successor = queue.jobs.get(workflows.successors.pop(job.id, 0))
-    if successor is not None and successor.is_waiting:
-        end_wait(queue, successor)
+    replacement = queue.jobs.get(workflows.replacements.pop(job.id, 0))
+    if replacement is not None and replacement.is_waiting:
+        end_wait(queue, replacement)
     parent_id = workflows.parent_ids.get(job.id)
     if parent_id is None:
         return

@@ -149,9 +149,9 @@ def _inject_fault(server: Server, fault: Fault) -> Callable[[], None]:
 
 
 def _transfer_leadership(server: RaftdServer) -> None:
-    leader, successor, *_ = server.nodes_by_role()
+    leader, target, *_ = server.nodes_by_role()
     with AdminConnection(server.cluster.address(leader, "client"), _TIMEOUT_S) as connection:
-        reply = connection.send_request(TransferRequest(1, successor)).reply
+        reply = connection.send_request(TransferRequest(1, target)).reply
     if isinstance(reply, Failed):
         raise LocalError(f"could not transfer leadership: {reply.text}")
 

@@ -67,10 +67,10 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "user": machine.access.holders.get(job.id, ""),
             "details": msgspec.msgpack.encode(machine.tracking.find_details(job.id)),
             "attempt": _describe_attempt(machine, job) if job.state is JobState.RESERVED else None,
-            "group, parent, successor": [
+            "group, parent, replacement": [
                 workflows.find_group_name(job.id),
                 workflows.parent_ids.get(job.id) or 0,
-                workflows.successors.get(job.id, 0),
+                workflows.replacements.get(job.id, 0),
             ],
             "former parent": workflows.former_parent_ids.get(job.id) or 0,
         }
@@ -239,7 +239,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             *workflows.members,
             *workflows.parent_ids,
             *workflows.former_parent_ids,
-            *workflows.successors,
+            *workflows.replacements,
         }
         - jobs.keys(),
         "endings": {
@@ -315,7 +315,7 @@ def describe_model(model: Model) -> list[Description]:
             "user": job["user"] if job["state"] == "reserved" else "",
             "details": msgspec.msgpack.encode([job[name] for name in _DETAILS]),
             "attempt": [job[name] for name in _ATTEMPT] if job["state"] == "reserved" else None,
-            "group, parent, successor": [job["group"], job["parent"], job["successor"]],
+            "group, parent, replacement": [job["group"], job["parent"], job["replacement"]],
             "former parent": job["former parent"],
         }
         for id, job in model.jobs.items()

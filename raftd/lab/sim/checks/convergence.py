@@ -308,7 +308,7 @@ class ConvergenceCheck:
         leader = self._leader()
         if leader is None:
             return
-        target = leader.node.raft.leadership.find_successor()
+        target = leader.node.raft.leadership.find_transfer_target()
         if target and target in self._alive and self._is_majority(self._alive.keys() - {target}):
             leader.call_soon(
                 leader.node.administer, TransferLeadership(target), lambda result: None

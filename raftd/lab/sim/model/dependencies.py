@@ -1,6 +1,6 @@
-"""Reference model of parent jobs and successors, used by `queue.py`.
+"""Reference model of parent jobs and replacements, used by `queue.py`.
 
-A job has the id of its `parent` and of its `successor` until it ends, or 0. A child that has died
+A job has the id of its `parent` and of its `replacement` until it ends, or 0. A child that has died
 has a `former parent`. A job that waits for other jobs is delayed, and `WAITING_MS` is added to its
 deadline.
 """
@@ -81,15 +81,17 @@ def close(model: Model, key: Key, id: int) -> Refusal:
 
 
 def is_superseded(model: Model, job: Job) -> bool:
-    has_successor = job["successor"] in model.jobs and is_waiting(model.jobs[job["successor"]])
-    return has_successor and model.level >= _VERSION_0_4_LEVEL
+    has_replacement = job["replacement"] in model.jobs and is_waiting(
+        model.jobs[job["replacement"]]
+    )
+    return has_replacement and model.level >= _VERSION_0_4_LEVEL
 
 
 def job_ended(model: Model, job: Job, outcome: str) -> None:
-    if job["successor"] in model.jobs and is_waiting(model.jobs[job["successor"]]):
-        _end_wait(model, model.jobs[job["successor"]])
+    if job["replacement"] in model.jobs and is_waiting(model.jobs[job["replacement"]]):
+        _end_wait(model, model.jobs[job["replacement"]])
     id = job["parent"]
-    job |= {"parent": 0, "successor": 0}
+    job |= {"parent": 0, "replacement": 0}
     if id and outcome == "dead" and model.level >= _VERSION_0_4_LEVEL:
         job["former parent"] = id
     if (parent := model.parents.get(id)) is not None:

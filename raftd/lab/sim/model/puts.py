@@ -186,7 +186,7 @@ def _put_replacing(
         return refusal
     if old is not None:
         policies.free_unique_key(old)
-        old["successor"] = model.last_id + 1
+        old["replacement"] = model.last_id + 1
     id = model.insert(put, pri, delay_ms, ttr_ms, body, is_waiting=old is not None)
     return [_INSERTED_MANY, id, 1, False]
 

@@ -858,7 +858,7 @@ class Model:
             "holds": "",
             "parent": 0,
             "former parent": 0,
-            "successor": 0,
+            "replacement": 0,
             "state": "new",
             "deadline": 0,
             "holder": (0, 0),
