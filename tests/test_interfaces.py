@@ -90,7 +90,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
     o.Flow: dict.fromkeys(
         ("subscription", "received", "credit", "concurrency"), (_POLLS, _AUTOMATIC)
     ),
-    o.Cancel: {"ask": (Absent("closing the connection cancels a reserve"), _AUTOMATIC)},
+    o.StopReserving: {"ask": (Absent("closing the connection cancels a reserve"), _AUTOMATIC)},
     o.End: {"keeps_jobs": (_NO_SESSION, "reserve")},
     o.Delete: {
         "jobs": ("delete:token", "delete:token"),

@@ -103,7 +103,7 @@ class Costs(msgspec.Struct, frozen=True):
                 return len(changes) * self.job
             case o.Subscribe(tubes=tubes):
                 return 2 * len(tubes) * self.tube
-            case o.Flow() | o.Cancel() | o.End():
+            case o.Flow() | o.StopReserving() | o.End():
                 return MAX_SESSION_TUBES * self.tube
             case o.Replay() | o.Clear():
                 return MAX_REPLAY_SCAN * self.tube + MAX_REPLAY_JOBS * (self.kick + self.eviction)

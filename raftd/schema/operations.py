@@ -161,8 +161,8 @@ class Flow(_Operation, frozen=True, tag=4):
     concurrency: int = 0
 
 
-class Cancel(_Operation, frozen=True, tag=5):
-    """Cancel a waiting reserve or a subscription.
+class StopReserving(_Operation, frozen=True, tag=5):
+    """End a waiting reserve or a subscription.
 
     The reply lists the deliveries that the client has not confirmed.
     """
@@ -492,4 +492,4 @@ ConnectionOperation = (
 )
 
 #: Client protocol operations.
-Operation = ConnectionOperation | Subscribe | Flow | Cancel | End | ReportAttempt
+Operation = ConnectionOperation | Subscribe | Flow | StopReserving | End | ReportAttempt

@@ -71,7 +71,7 @@ any_operation = st.one_of(
         st.sampled_from([0, 1, 2, 1_000]),
         st.integers(0, 2),
     ),
-    st.builds(operations.Cancel, request_ids),
+    st.builds(operations.StopReserving, request_ids),
     st.builds(operations.Delete, held),
     st.builds(operations.Release, held, delays, st.one_of(st.none(), pris)),
     st.builds(operations.Fail, held, delays, st.sampled_from(["", "it broke", "x" * 2_000])),
@@ -435,11 +435,11 @@ class QueueLife(Life):
             )
             what = data.draw(any_operation)
             known = sorted(session.waits)
-            if isinstance(what, operations.Flow | operations.Cancel) and known:
+            if isinstance(what, operations.Flow | operations.StopReserving) and known:
                 which = data.draw(st.sampled_from(known))
                 what = (
-                    operations.Cancel(which)
-                    if isinstance(what, operations.Cancel)
+                    operations.StopReserving(which)
+                    if isinstance(what, operations.StopReserving)
                     else msgspec.structs.replace(what, subscription=which)
                 )
             elif (

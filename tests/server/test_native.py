@@ -255,7 +255,7 @@ class ClientListenerTests(SynchronousTestCase):
             [(2, Pushed(4, job(4, 4, b"d"))), (6, InsertedMany(4, 1, False))],
         )
         # The client has not confirmed it.
-        self.assertEqual(client.submit(operations.Cancel(2)), [(7, Jobs([job(4, 4, b"d")]))])
+        self.assertEqual(client.submit(operations.StopReserving(2)), [(7, Jobs([job(4, 4, b"d")]))])
         self.assertEqual(client.submit(put(b"e")), [(8, InsertedMany(5, 1, False))])
 
     def test_subscribers_receive_jobs_in_turn(self) -> None:
@@ -394,7 +394,7 @@ class ClientListenerTests(SynchronousTestCase):
             operations.Kick("mail", 5_000),
             operations.Pause("mail", 1 << 50),
             operations.Flow(-1, 0),
-            operations.Cancel(1 << 63),
+            operations.StopReserving(1 << 63),
             operations.Fail([(1, 1)], 0, "x" * 1_025),
         ]
         for _, reply in client.submit(*invalid):

@@ -33,12 +33,17 @@ _REDACTED = b"[redacted]"
 #: Former names of JSON fields, which are still printed.
 _ALIASES = {"session_timeout_ms": "session_grace_ms"}
 #: Values of `type` in JSON for classes that have been renamed.
-_FORMER_TYPE_NAMES: dict[type, str] = {c.SessionRequest: "Ask", c.ChangeSchedule: "OfSchedule"}
+_FORMER_TYPE_NAMES: dict[type, str] = {
+    c.SessionRequest: "Ask",
+    c.ChangeSchedule: "OfSchedule",
+    operations.StopReserving: "Cancel",
+}
 #: Values of `command` in JSON that differ from the class name in snake case.
 _COMMAND_NAMES: dict[type, str] = {
     c.SessionRequest: "operation",
     c.ChangeSchedule: "schedule",
     operations.Pause: "pause_tube",
+    operations.StopReserving: "cancel",
 }
 #: Commands that wrap an operation.
 _Wrapper = c.SessionRequest | c.Replay | c.ChangeSchedule | c.Perform

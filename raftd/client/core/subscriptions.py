@@ -181,7 +181,7 @@ class Subscriptions(CancelNotices):
         # Stop first, so that the released jobs do not return to this subscription.
         del self._subscriptions[subscription.id]
         self._stopping += 1
-        self._send_now(operations.Cancel(subscription.id), now_s, stopped)
+        self._send_now(operations.StopReserving(subscription.id), now_s, stopped)
         self._release_ready(subscription)
         self._send(now_s)
         subscription.concurrency = concurrency
@@ -207,7 +207,7 @@ class Subscriptions(CancelNotices):
 
     def _stop_reserving(self, id: int) -> None:
         self._stopping += 1
-        self._enqueue(operations.Cancel(id), self._reserving_stopped)
+        self._enqueue(operations.StopReserving(id), self._reserving_stopped)
 
     def _reserving_stopped(self, result: object) -> None:
         if isinstance(result, r.Jobs):

@@ -129,7 +129,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.Reserve: (subscriptions.reserve, require(Right.WORK)),
     o.Subscribe: (subscriptions.subscribe, require(Right.WORK)),
     o.Flow: (subscriptions.flow, require_user),
-    o.Cancel: (subscriptions.cancel, require_user),
+    o.StopReserving: (subscriptions.stop_reserving, require_user),
     **{kind: (_for_each_job(change), require_user) for kind, change in jobs.JOB_HANDLERS.items()},
     o.Delete: (_delete, require_user),
     o.ReportAttempt: (jobs.report_attempt, require(Right.WORK)),
@@ -168,7 +168,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
 }
 
 #: Operations for which the gateway budgets the worst case. Their transitions charge the real cost.
-_ESTIMATED = frozenset({o.Flow, o.Cancel, o.End, o.Replay, o.Clear})
+_ESTIMATED = frozenset({o.Flow, o.StopReserving, o.End, o.Replay, o.Clear})
 
 
 def charge_operation(queue: Queue, operation: o.Operation) -> None:

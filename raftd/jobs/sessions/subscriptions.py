@@ -97,8 +97,10 @@ def flow(queue: Queue, session: ClientSession, flow: o.Flow) -> r.Flowing | r.No
     return r.Flowing()
 
 
-def cancel(queue: Queue, session: ClientSession, cancel: o.Cancel) -> r.Jobs | r.NotFound:
-    wait = session.waits.get(cancel.ask)
+def stop_reserving(
+    queue: Queue, session: ClientSession, stop: o.StopReserving
+) -> r.Jobs | r.NotFound:
+    wait = session.waits.get(stop.ask)
     if wait is None:
         return r.NotFound()
     queue.charge_to_batch(len(wait.tubes) * queue.costs.tube)

@@ -76,7 +76,7 @@ class SessionChannel(CommandQueue):
         self._count_bytes(size)
         if type(operation) is operations.Reserve:
             self._reserves[id] = command
-        elif self._reserves and type(operation) is operations.Cancel:
+        elif self._reserves and type(operation) is operations.StopReserving:
             self._reserves.pop(operation.ask, None)
         self._queue(command)
 

@@ -113,5 +113,7 @@ def max_bytes(operation: operations.Operation) -> int:
         sizes = (max_bytes(put) + header_bytes(put.headers) for put in operation.puts)
         return len(operation.result) + sum(sizes)
     return (
-        MAX_DELIVERED_BYTES if isinstance(operation, operations.Reserve | operations.Cancel) else 0
+        MAX_DELIVERED_BYTES
+        if isinstance(operation, operations.Reserve | operations.StopReserving)
+        else 0
     )

@@ -7,6 +7,7 @@ from typing import get_args
 import pytest
 
 from raftd.cli.offline import log_dump
+from raftd.cli.offline.log_dump import as_builtins
 from raftd.limits import ENDLESS_PAUSE_MS
 from raftd.raft.messages import Entry, EntryKind
 from raftd.schema import commands as c
@@ -119,3 +120,7 @@ NAMES_BY_TAG = {
 def test_command_names_are_stable(union):
     names = {kind.__struct_config__.tag: log_dump.command_name(kind) for kind in get_args(union)}
     assert names.items() >= set(enumerate(NAMES_BY_TAG[union].split(), 1))
+
+
+def test_json_keeps_the_released_names_of_stop_reserving():
+    assert as_builtins(o.StopReserving(7)) == {"type": "Cancel", "command": "cancel", "ask": 7}

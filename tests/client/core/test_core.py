@@ -256,7 +256,7 @@ def test_late_job_is_released():
     (reserve,) = peer.sent()
     peer.later(1.1)
     assert peer.results == [r.Jobs([])]
-    assert [request.what for request in peer.sent()] == [operations.Cancel(reserve.id)]
+    assert [request.what for request in peer.sent()] == [operations.StopReserving(reserve.id)]
     peer.reply(reserve.id, r.Jobs([job(5)]))
     assert [request.what for request in peer.sent()] == [operations.Release([(5, 5)])]
     assert not peer.core.reservations

@@ -18,7 +18,7 @@ def test_jobs_are_released_after_the_credit_is_gone():
     requests = peer.sent()
     assert [request.what for request in requests] == [
         o.Flow(former, 2, 0, 1),
-        o.Cancel(former),
+        o.StopReserving(former),
         o.Release([(2, 2)]),
         o.Subscribe(["t"], 0, 1, reports_start=True),
     ]

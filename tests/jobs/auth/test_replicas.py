@@ -133,7 +133,7 @@ class Life:
             operations.Reserve([tube], 2, random.choice((None, 0, 30))),
             operations.Reserve(list(TUBES[:2]), 1, None),
             operations.Flow(before, random.randrange(3), random.randrange(3), id % 3),
-            operations.Cancel(before),
+            operations.StopReserving(before),
             operations.End(random.random() < 0.5),
             operations.Put(tube, [operations.NewJob(1, 0, 1_000, b"q")]),
             operations.Delete([(id, token)]),

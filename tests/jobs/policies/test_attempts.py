@@ -125,7 +125,7 @@ def test_session_and_time_to_run_end_in_the_same_entry():
 
 def test_prefetched_jobs_of_a_cancelled_subscription_do_not_fail():
     worker = Worker(1)
-    worker.request(operations.Cancel(worker.subscription))
+    worker.request(operations.StopReserving(worker.subscription))
     worker.dies()
     assert worker.attempts == [1, 0, 0, 0, 0]
 
@@ -136,7 +136,7 @@ def test_jobs_in_progress_are_restored_from_a_snapshot(cancelled):
     worker.request(operations.Touch([(id, 0) for id in worker.jobs[1:4]]), later=30_000)
     worker.later(30_000)  # the first job times out
     if cancelled:
-        worker.request(operations.Cancel(worker.subscription))
+        worker.request(operations.StopReserving(worker.subscription))
     worker.restarted()
     worker.dies()
     assert worker.attempts == [1, 1, int(cancelled), 0, 0]

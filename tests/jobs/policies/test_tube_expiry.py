@@ -48,7 +48,7 @@ def test_a_use_restarts_the_period(use):
         (c.ReserveJob(2, 1), c.Release(2, 1, 0, 0)),
         (
             c.SessionRequest(11, 1, 1, [], o.Subscribe(["mail"], 0)),
-            c.SessionRequest(11, 2, 2, [], o.Cancel(1)),
+            c.SessionRequest(11, 2, 2, [], o.StopReserving(1)),
         ),
     ],
 )

@@ -410,7 +410,7 @@ OPERATIONS: dict[type, tuple[Need, Callable[[NodeWithUsers], operations.Operatio
     operations.Reserve: (WORK, lambda node: operations.Reserve([TUBE])),
     operations.Subscribe: (WORK, lambda node: operations.Subscribe([TUBE], 1)),
     operations.Flow: (USER, lambda node: operations.Flow(999, 0)),
-    operations.Cancel: (USER, lambda node: operations.Cancel(999)),
+    operations.StopReserving: (USER, lambda node: operations.StopReserving(999)),
     operations.Delete: (WORK, _with_reserved_job(operations.Delete)),
     operations.DeleteAndPut: (
         WORK_AND_PUT,
