@@ -61,11 +61,11 @@ def make_delayed(
     queue: Queue, job: Job, delay_ms: int, event: JobEventKind, session: SessionKey | None
 ) -> None:
     job.state = JobState.DELAYED
-    job.deadline_ms = queue.now_ms + delay_ms
-    job.tube.delayed.add((job.deadline_ms, job.id))
+    job.due_ms = due_ms = queue.now_ms + delay_ms
+    job.tube.delayed.add((due_ms, job.id))
     queue.counts.delayed += 1
     if delay_ms < WAITING_MS:
-        queue.timers.add((job.deadline_ms, Kind.DELAY, job.id))
+        queue.timers.add((due_ms, Kind.DELAY, job.id))
     queue.on_job_event(event, job, session)
     reservations.reservation_ended(queue, job.tube)
 
@@ -73,10 +73,11 @@ def make_delayed(
 def make_buried(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
     job.state = JobState.BURIED
     last = job.tube.buried.max()
-    job.deadline_ms = last[0] + 1 if last is not None else 1
+    key = last[0] + 1 if last is not None else 1
     if queue.level >= REPLAYS_LEVEL:
-        job.deadline_ms = max(job.deadline_ms, queue.now_ms * BURIALS_PER_MS)
-    job.tube.buried.add((job.deadline_ms, job.id))
+        key = max(key, queue.now_ms * BURIALS_PER_MS)
+    job.burial_key = key
+    job.tube.buried.add((key, job.id))
     queue.counts.buried += 1
     groups.job_stopped(queue, job)
     dependencies.count_buried(queue, job, 1)

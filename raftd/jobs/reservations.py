@@ -238,13 +238,14 @@ def dequeue(queue: Queue, job: Job) -> None:
             tube.urgent -= 1
             queue.counts.urgent -= 1
     elif state is JobState.DELAYED:
-        tube.delayed.remove((job.deadline_ms, job.id))
+        due_ms = job.due_ms
+        tube.delayed.remove((due_ms, job.id))
         queue.counts.delayed -= 1
-        if job.deadline_ms < WAITING_MS and type(job) is Job:
-            queue.timers.remove((job.deadline_ms, Kind.DELAY, job.id))
+        if due_ms < WAITING_MS and type(job) is Job:
+            queue.timers.remove((due_ms, Kind.DELAY, job.id))
     else:
         assert state is JobState.BURIED, "a reserved job is not in any queue (I19)"
-        tube.buried.remove((job.deadline_ms, job.id))
+        tube.buried.remove((job.burial_key, job.id))
         queue.counts.buried -= 1
         dependencies.count_buried(queue, job, -1)
 

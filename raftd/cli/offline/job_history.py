@@ -61,7 +61,7 @@ class _Recorder:
         parts = [_describe(kind, job, client)]
         if self._was_waiting and kind is JobEventKind.DELAY_EXPIRED:
             parts = ["wait ended", _describe_state(job), *self._describe_workflow()]
-        elif kind is JobEventKind.EXPIRED and job.deadline_ms >= WAITING_MS:
+        elif kind is JobEventKind.EXPIRED and job.due_ms >= WAITING_MS:
             parts = ["removed: it was not closed in time, or its tube expired"]
         self._was_waiting = job.is_waiting
         is_put = kind in (JobEventKind.PUT, JobEventKind.REPLACED)
@@ -110,7 +110,7 @@ def _describe_state(job: Job) -> str:
     if job.is_waiting:
         return f"waiting for other jobs in {job.tube.name!r}"
     if job.state is JobState.DELAYED:
-        return f"delayed until {format_log_time(job.deadline_ms)} in {job.tube.name!r}"
+        return f"delayed until {format_log_time(job.due_ms)} in {job.tube.name!r}"
     return f"{job.state.name.lower()} in {job.tube.name!r}"
 
 

@@ -200,6 +200,6 @@ def _evict_oldest(queue: Queue, holding: Holding, can_renew: bool) -> bool:
         queue.kept.evicted["result"] += finished.find(result[1], queue.now_ms) is not None
         finished.forget(result[1])
     elif value is not None:
-        queue.kept.evicted["value"] += queue.now_ms < value.deadline_ms
+        queue.kept.evicted["value"] += queue.now_ms < value.expires_ms
         values.evict(queue, value)
     return True

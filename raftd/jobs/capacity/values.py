@@ -37,7 +37,7 @@ def is_pinned(put: Put, key: str) -> bool:
 def find(queue: Queue, tube: str, key: str, now_ms: int) -> Value | None:
     """Return a value unless it has expired."""
     value = queue.values.find(tube, key.encode())
-    return value if value is not None and now_ms < value.deadline_ms else None
+    return value if value is not None and now_ms < value.expires_ms else None
 
 
 def store(queue: Queue, session: SessionKey, put: Put, key: bytes, owner: str | None) -> int:

@@ -21,7 +21,7 @@ class Values:
     def __init__(self, kept: Kept) -> None:
         self._kept = kept
         self.by_tube: dict[str, dict[bytes, Value]] = {}
-        #: (deadline_ms, id). The tuples are shared with `Tube.delayed`.
+        #: (expires_ms, id). The tuples are shared with `Tube.delayed`.
         self.expiring: JobIndex = SortedPages()
         self.key_bytes = 0
         #: Memory of the values that are not pinned.
@@ -47,7 +47,7 @@ class Values:
         del values[value.key]
         if not values:
             del self.by_tube[value.tube.name]
-        self.expiring.remove((value.deadline_ms, value.id))
+        self.expiring.remove((value.expires_ms, value.id))
         self.key_bytes -= len(value.key)
         if value.owner is not None:
             size_bytes, disk_bytes = _measure(value)

@@ -41,7 +41,7 @@ class JobState(IntEnum):
 #: Upper bound on the number of jobs buried in one millisecond of log time. Entries appended
 #: together share a timestamp, but this many bury commands would take up megabytes.
 BURIALS_PER_MS = 100_000
-#: Added to the deadline of a delayed job while it waits for other jobs.
+#: Added to `Job.due_ms` of a delayed job while it waits for other jobs.
 WAITING_MS = 1 << 60
 
 
@@ -81,13 +81,12 @@ NO_ACTIVITY = Activity()
 class Job(Struct, gc=False, order=True):
     """A job. Jobs sort by priority and id.
 
-    `deadline_ms` is the log time at which the delay or the time to run expires. For a buried job it
-    is the job's position in burial order. Since feature level 6 this position also encodes the
-    burial time: each millisecond of log time has `BURIALS_PER_MS` positions. `token` identifies the
-    last reservation. Replies contain `body` as it is, and the client's node replaces a `StoredBody`
-    with its content.
+    `deadline_ms` is the log time at which the time to run of a reserved job expires. `token`
+    identifies the last reservation. Replies contain `body` as it is, and the client's node replaces
+    a `StoredBody` with its content.
 
-    An additional field would cost 16 bytes for each job of a backlog.
+    An additional field would cost 16 bytes for each job of a backlog. `due_ms` and `burial_key`,
+    which apply in other states, are therefore stored in the field `deadline_ms`.
     """
 
     pri: int
@@ -100,6 +99,28 @@ class Job(Struct, gc=False, order=True):
     state: JobState = JobState.READY
     deadline_ms: int = 0
     token: int = 0
+
+    @property
+    def due_ms(self) -> int:
+        """Log time at which the delay of a delayed job expires, plus `WAITING_MS` if it waits."""
+        return self.deadline_ms
+
+    @due_ms.setter
+    def due_ms(self, due_ms: int) -> None:
+        self.deadline_ms = due_ms
+
+    @property
+    def burial_key(self) -> int:
+        """The key by which a buried job is sorted in burial order.
+
+        Since feature level 6, it also encodes the burial time: each millisecond of log time has
+        `BURIALS_PER_MS` keys.
+        """
+        return self.deadline_ms
+
+    @burial_key.setter
+    def burial_key(self, key: int) -> None:
+        self.deadline_ms = key
 
     @property
     def started_attempts(self) -> int:
@@ -115,9 +136,8 @@ class Job(Struct, gc=False, order=True):
     @property
     def burial_position(self) -> int:
         """The job's position in burial order, or 0 if the position has no timestamp."""
-        return (
-            self.deadline_ms if self.deadline_ms >= max(1, self.created_ms) * BURIALS_PER_MS else 0
-        )
+        key = self.burial_key
+        return key if key >= max(1, self.created_ms) * BURIALS_PER_MS else 0
 
     @property
     def buried_ms(self) -> int:
@@ -140,13 +160,18 @@ class Job(Struct, gc=False, order=True):
 
 
 class Value(Job, gc=False):
-    """A value that a framework has stored (`capacity/values.py`). It expires at `deadline_ms`.
+    """A value that a framework has stored (`capacity/values.py`).
 
     `key` is its unique key in UTF-8. `owner` is the user who stored it, or None if it is pinned.
     """
 
     key: bytes = b""
     owner: str | None = None
+
+    @property
+    def expires_ms(self) -> int:
+        """Log time at which the value expires."""
+        return self.deadline_ms
 
     @property
     def is_waiting(self) -> bool:

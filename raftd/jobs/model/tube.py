@@ -79,8 +79,8 @@ class Tube:
     #: The ready jobs that belong to no group.
     ungrouped: SortedPages[ReadyJob] = field(default_factory=SortedPages)
     groups: TubeGroups | None = None
-    delayed: JobIndex = field(default_factory=SortedPages)  # (deadline_ms, id)
-    #: (position in burial order, id)
+    delayed: JobIndex = field(default_factory=SortedPages)  # (due_ms, id)
+    #: (burial_key, id)
     buried: JobIndex = field(default_factory=SortedPages)
     #: In order of arrival.
     waiters: OrderedDict[Waiter, None] = field(default_factory=OrderedDict)

@@ -55,7 +55,10 @@ TubeRow = tuple[str, int, int, int, int, int]
 
 
 class JobRow(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The fields of a job and its activity. The tube is stored as its index in creation order."""
+    """The fields of a job and its activity. The tube is stored as its index in creation order.
+
+    As in `Job`, the field `deadline_ms` also stores `due_ms` or `burial_key`, depending on `state`.
+    """
 
     id: int
     tube: int

@@ -231,10 +231,10 @@ class Loader:
                 tube.urgent += 1
                 counts.urgent += 1
         elif job.state is JobState.DELAYED:
-            tube.delayed.add((job.deadline_ms, id))
+            tube.delayed.add((job.due_ms, id))
             counts.delayed += 1
             if not job.is_waiting:
-                machine.timers.add((job.deadline_ms, Kind.DELAY, id))
+                machine.timers.add((job.due_ms, Kind.DELAY, id))
         elif job.state is JobState.RESERVED:
             tube.reserved += 1
             counts.reserved += 1
@@ -247,8 +247,8 @@ class Loader:
         for id in ids:
             last = tube.buried.max()
             job = self._machine.jobs[id]
-            job.deadline_ms = max(job.deadline_ms, last[0] + 1 if last is not None else 1)
-            tube.buried.add((job.deadline_ms, id))
+            job.burial_key = max(job.burial_key, last[0] + 1 if last is not None else 1)
+            tube.buried.add((job.burial_key, id))
 
     def _load_side_table(self, piece: p.SideTablePiece) -> None:
         """Load the rows, and restore the timers and counts that are derived from them."""
@@ -287,7 +287,7 @@ class Loader:
             case p.ValuesPiece():
                 for id, key, owner in piece.rows:
                     job = machine.jobs[id]
-                    values.convert(machine, job, job.deadline_ms, key, owner and self._share(owner))
+                    values.convert(machine, job, job.due_ms, key, owner and self._share(owner))
             case p.OwnedEndingsPiece():
                 for row in piece.rows:
                     machine.tracking.endings.load(*row)

@@ -129,8 +129,8 @@ def job_removed(queue: Queue, job: Job, outcome: JobOutcome) -> None:
 
 def end_wait(queue: Queue, job: Job) -> None:
     """Turn a waiting job into an ordinary delayed job, which is due when its delay has passed."""
-    job.tube.delayed.remove((job.deadline_ms, job.id))
-    job.deadline_ms = max(queue.now_ms, job.deadline_ms - WAITING_MS)
-    job.tube.delayed.add((job.deadline_ms, job.id))
-    queue.timers.add((job.deadline_ms, Kind.DELAY, job.id))
+    job.tube.delayed.remove((job.due_ms, job.id))
+    job.due_ms = max(queue.now_ms, job.due_ms - WAITING_MS)
+    job.tube.delayed.add((job.due_ms, job.id))
+    queue.timers.add((job.due_ms, Kind.DELAY, job.id))
     records.start_ttl(queue, job)

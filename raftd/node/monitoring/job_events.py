@@ -33,7 +33,7 @@ class JobEvent(NamedTuple):
     """A job event.
 
     `time_ms` is log time. `session` is the session that caused the event, or None for a timer.
-    `token` is the last reservation token, or 0. `deadline_ms` is when the time to run or delay
+    `token` is the last reservation token, or 0. `until_ms` is when the time to run or delay
     expires, or 0.
     """
 
@@ -45,7 +45,7 @@ class JobEvent(NamedTuple):
     tube: str
     session: SessionKey | None
     token: int
-    deadline_ms: int
+    until_ms: int
 
     @property
     def event_id(self) -> EventId:
@@ -73,7 +73,7 @@ class _Row(msgspec.Struct, gc=False):
     tube: str
     source: Any  # the session, None or a `_Run`
     token: int
-    deadline_ms: int
+    until_ms: int
 
 
 _UNUSED_ROW = _Row(0, 0, 0, _DELETED, 0, "", None, 0, 0)
@@ -115,7 +115,7 @@ class JobEventBuffer:
         self, kind: JobEventKind, job: Job, session: SessionKey | None, run: RunSessions = ()
     ) -> None:
         machine, ring, end, state = self._machine, self._ring, self.end, job.state
-        entry, tube, deadline_ms = machine.applied_index, job.tube.name, 0
+        entry, tube, until_ms = machine.applied_index, job.tube.name, 0
         if entry != self._entry:
             self._entry, self._number_offset = entry, 1 - end
         if kind is _DELETED and state is _RESERVED:
@@ -128,10 +128,10 @@ class JobEventBuffer:
             elif not tube.startswith(RESULT_TUBE_PREFIX):
                 self.observer.outcomes.pending[tube].put += len(run) if run else 1
             if (state is _RESERVED or state is _DELAYED) and job.deadline_ms < WAITING_MS:
-                deadline_ms = job.deadline_ms
+                until_ms = job.deadline_ms
         number, id, now_ms = self._number_offset, job.id - end, machine.now_ms
         source = _Run(end, run) if run else session
-        row = _Row(entry, number, now_ms, kind, id, tube, source, job.token, deadline_ms)
+        row = _Row(entry, number, now_ms, kind, id, tube, source, job.token, until_ms)
         if run:
             self._fill(row, len(run))
         else:
@@ -162,7 +162,7 @@ class JobEventBuffer:
             row.tube,
             source.sessions[position - source.start] if type(source) is _Run else source,
             row.token,
-            row.deadline_ms,
+            row.until_ms,
         )
 
     @property

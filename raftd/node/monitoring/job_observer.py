@@ -234,4 +234,4 @@ def _read_task(job: Job) -> str:
 def _is_first_delay(kind: JobEventKind, job: Job) -> bool:
     """Return whether the delay with which the job was put has expired."""
     due_ms = job.created_ms + job.activity.delay_ms
-    return kind is JobEventKind.DELAY_EXPIRED and not job.token and job.deadline_ms == due_ms
+    return kind is JobEventKind.DELAY_EXPIRED and not job.token and job.due_ms == due_ms

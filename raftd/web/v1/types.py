@@ -380,5 +380,5 @@ def job_event(event: job_events.JobEvent) -> JobEvent:
         event.tube,
         Who(*event.session) if event.session is not None else None,
         event.token or None,
-        format_time(event.deadline_ms) if event.deadline_ms else None,
+        format_time(event.until_ms) if event.until_ms else None,
     )

@@ -74,7 +74,7 @@ def test_put_is_reported_before_reservation_by_waiting_client():
         (1, 2),
         1,
     )
-    assert (first.deadline_ms, second.deadline_ms) == (0, queue.now + 60_000)
+    assert (first.until_ms, second.until_ms) == (0, queue.now + 60_000)
 
 
 def test_buffer_is_bounded_and_reports_its_first_complete_entry():

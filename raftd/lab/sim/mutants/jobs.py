@@ -193,9 +193,9 @@ def _buried_jobs_sorted_by_id(original: Any) -> Any:
         reply = original(queue, session, command)
         if type(reply) is r.Buried:
             job = queue.jobs[command.id]
-            job.tube.buried.remove((job.deadline_ms, job.id))
-            job.deadline_ms = job.id
-            job.tube.buried.add((job.deadline_ms, job.id))
+            job.tube.buried.remove((job.burial_key, job.id))
+            job.burial_key = job.id
+            job.tube.buried.add((job.burial_key, job.id))
         return reply
 
     return replace_transition(original, bury, c.Bury)

@@ -84,7 +84,7 @@ def _order_of_burying_missing_from_the_snapshot(original: Any) -> Any:
 def _time_of_burying_missing_from_the_snapshot(original: Any) -> Any:
     def load_buried(self: Loader, tube: Any, ids: list[int]) -> None:
         for id in ids:
-            self._machine.jobs[id].deadline_ms = 0
+            self._machine.jobs[id].burial_key = 0
         original(self, tube, ids)
 
     return load_buried
