@@ -28,7 +28,7 @@ from dramatiq.results import ResultBackend, ResultFailure, ResultMissing, Result
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 
 from raftd.client import Client, Job, NotAuthorized, TooLarge
-from raftd.client.brokers.attempts import (
+from raftd.client.brokers.follow_ups import (
     TaskAttempt,
     current_attempt,
     is_temporary,
@@ -38,14 +38,14 @@ from raftd.client.brokers.attempts import (
     report_unpublished,
     set_attempt,
 )
-from raftd.client.brokers.links import Ending, ResultLinks, is_connected_to
 from raftd.client.brokers.reports import (
     AttemptReport,
     ReportedOutcome,
     delete_reported,
     describe_attempt,
 )
-from raftd.client.brokers.store import ResultStore
+from raftd.client.brokers.result_links import Ending, ResultLinks, is_connected_to
+from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
     TASK_TTR_S,

@@ -31,7 +31,8 @@ from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import NoResultError, ResultGetError
 
 from raftd.client import AsyncClient, AsyncJob, NotAuthorized, RaftdError, ResultGone
-from raftd.client.brokers.attempts import (
+from raftd.client.brokers.early_acks import EarlyAckWarning
+from raftd.client.brokers.follow_ups import (
     TaskAttempt,
     current_attempt,
     is_temporary,
@@ -40,8 +41,6 @@ from raftd.client.brokers.attempts import (
     report_unpublished,
     set_attempt,
 )
-from raftd.client.brokers.early_acks import EarlyAckWarning
-from raftd.client.brokers.links import Ending, ResultLinks, is_connected_to
 from raftd.client.brokers.reports import (
     STARTED,
     AttemptReport,
@@ -50,7 +49,8 @@ from raftd.client.brokers.reports import (
     describe_attempt,
     send_report,
 )
-from raftd.client.brokers.store import AsyncResultStore
+from raftd.client.brokers.result_links import Ending, ResultLinks, is_connected_to
+from raftd.client.brokers.result_store import AsyncResultStore
 from raftd.client.brokers.support import REFUSED_RETRY_S, SILENCE_LIMIT_S, TASK_TTR_S, check_ttl
 
 log = logging.getLogger("raftd.taskiq")

@@ -22,10 +22,10 @@ from kombu.utils.functional import LRUCache
 from raftd.celery import endings, signals  # noqa: F401 - `signals` marks follow-up puts
 from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState
 from raftd.client import Client, RaftdError, Refused, ResultGone
-from raftd.client.brokers.attempts import TaskAttempt, current_attempt, persist
-from raftd.client.brokers.bounded import bound_outside_worker
-from raftd.client.brokers.links import Ending, ResultLinks, is_connected_to
-from raftd.client.brokers.store import ResultStore
+from raftd.client.brokers.bounded_client import bound_outside_worker
+from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, persist
+from raftd.client.brokers.result_links import Ending, ResultLinks, is_connected_to
+from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.support import celery_worker_created, check_ttl, shared_client
 from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS, describe_error
 from raftd.client.url_parameters import without_secrets

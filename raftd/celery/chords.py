@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftd.client import Client
-from raftd.client.brokers.store import ResultStore
+from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.store_names import to_nested_name
 
 DEFAULT_NAMESPACE = "celery"

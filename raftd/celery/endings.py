@@ -1,7 +1,7 @@
 """The results that depend on a task's job, and their states if the job ends without a result.
 
-The sender of a task links these results to the job (`raftd/client/brokers/links.py`). The results
-that follow a chord are linked to its header, and the header is linked to its members.
+The sender of a task links these results to the job (`raftd/client/brokers/result_links.py`). The
+results that follow a chord are linked to its header, and the header is linked to its members.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from celery import exceptions, states
 from celery.result import ResultSet
 from celery.signals import after_task_publish
 
-from raftd.client.brokers.links import Ending
+from raftd.client.brokers.result_links import Ending
 
 
 class SentTask(NamedTuple):

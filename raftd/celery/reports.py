@@ -15,7 +15,7 @@ from celery.exceptions import Ignore, Retry, Terminated, TimeLimitExceeded
 from celery.utils.serialization import get_pickled_exception
 
 from raftd.client import Job
-from raftd.client.brokers.attempts import current_attempt
+from raftd.client.brokers.follow_ups import current_attempt
 from raftd.client.brokers.reports import STARTED, describe_attempt, send_report
 
 _CHAINED = "\nDuring handling of the above exception, another exception occurred:"

@@ -17,7 +17,7 @@ from celery.worker.request import Request
 from kombu.utils.json import loads
 
 from raftd.client import Client, JobInfo, RaftdError
-from raftd.client.brokers.bounded import BoundedClient
+from raftd.client.brokers.bounded_client import BoundedClient
 from raftd.client.calls import jobs as job_calls
 
 log = logging.getLogger("raftd.celery")

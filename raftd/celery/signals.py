@@ -19,14 +19,14 @@ from kombu.exceptions import EncodeError
 
 from raftd.celery.reports import report_outcome, task_retried, task_revoked
 from raftd.client import Client, Job, RaftdError, StaleToken
-from raftd.client.brokers.attempts import (
+from raftd.client.brokers.early_acks import EarlyAckWarning
+from raftd.client.brokers.follow_ups import (
     TaskAttempt,
     current_attempt,
     is_temporary,
     persist,
     report_unpublished,
 )
-from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
     celery_worker_created,

@@ -18,7 +18,7 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
 from raftd.client import Client, Refused, TimedOut
-from raftd.client.brokers.attempts import mark_broker_puts
+from raftd.client.brokers.follow_ups import mark_broker_puts
 from raftd.client.brokers.support import TASK_TTR_S
 from raftd.client.calls import arguments
 from raftd.client.calls.puts import PRIORITY

@@ -19,8 +19,8 @@ from raftd.jobs.capacity import upkeep, values
 from raftd.jobs.capacity.space import Space
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.handlers import (
-    control,
-    damage,
+    cancel_and_progress,
+    damaged_bodies,
     parents,
     requests,
     runs,
@@ -166,7 +166,7 @@ class StateMachine(Queue):
                     continue
                 if type(command) is c.SetAside:
                     command_count += 1
-                    damage.set_aside(self, gateway, command)
+                    damaged_bodies.set_aside(self, gateway, command)
                     continue
             command_count += len(command.bodies) if type(command) is c.PutRun else 1
             number = command.session
@@ -299,7 +299,7 @@ def fire(queue: Queue, timer: Timer) -> None:
             queue.edit_activity(job).releases += 1
             enforcement.requeue(queue, job, 0, JobEventKind.TIMED_OUT, None)
     elif kind is Kind.TIME_LIMIT:
-        control.time_limit_expired(queue, queue.jobs[cast(int, id)])
+        cancel_and_progress.time_limit_expired(queue, queue.jobs[cast(int, id)])
     elif kind is Kind.PAUSE:
         tube = queue.tubes[cast(str, id)]
         queue.timers.remove(timer)

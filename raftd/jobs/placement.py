@@ -24,7 +24,7 @@ from raftd.jobs.model.job_events import JobEventKind, RunSessions
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
-from raftd.jobs.tracking.endings import Ending
+from raftd.jobs.tracking.outcomes import Ending
 from raftd.jobs.workflows import dependencies, groups
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema import commands as c

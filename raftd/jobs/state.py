@@ -30,8 +30,8 @@ from raftd.jobs.model.session import (
 )
 from raftd.jobs.model.tube import Counts, Tube
 from raftd.jobs.policies.results import FinishedJobs
-from raftd.jobs.tracking.tables import Tracking
-from raftd.jobs.workflows.tables import Workflows
+from raftd.jobs.tracking.job_details import Tracking
+from raftd.jobs.workflows.state import Workflows
 from raftd.limits import MAX_ERROR_LENGTH, MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.schema import replies as r
 from raftd.schema.commands import LowMemory, Settings

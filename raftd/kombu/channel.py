@@ -28,8 +28,8 @@ from raftd.client import (
     Refused,
     Unreachable,
 )
-from raftd.client.brokers.attempts import current_attempt, persist, publish
-from raftd.client.brokers.bounded import bound_outside_worker
+from raftd.client.brokers.bounded_client import bound_outside_worker
+from raftd.client.brokers.follow_ups import current_attempt, persist, publish
 from raftd.client.brokers.reports import STARTED, AttemptReport, delete_reported
 from raftd.client.brokers.store_names import to_key_prefix
 from raftd.client.brokers.support import (

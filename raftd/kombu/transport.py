@@ -19,7 +19,7 @@ from raftd.client import (
     Client,
     Refused,
 )
-from raftd.client.brokers.attempts import persist
+from raftd.client.brokers.follow_ups import persist
 from raftd.client.brokers.support import (
     acquire_client,
     release_client,

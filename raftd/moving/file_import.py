@@ -27,8 +27,8 @@ from raftd.moving.checkpoint import (
 )
 from raftd.moving.records import MAX_LINE_BYTES, JobLine, TubeLine, decode_line
 from raftd.moving.tally import MoveTally, describe_count
-from raftd.wire.checks import MAX_POLICIES_PER_OPERATION
 from raftd.wire.policy_document import PolicyDocument
+from raftd.wire.validation import MAX_POLICIES_PER_OPERATION
 
 _DIGEST_BYTES = 12
 

@@ -30,7 +30,7 @@ from raftd.node.leader.schedules import ScheduleProposals
 from raftd.node.leader.timers import TimerProposals
 from raftd.node.monitoring.catch_up import CatchUp
 from raftd.node.monitoring.member_events import MemberEvents
-from raftd.node.monitoring.memory import MemoryMonitor
+from raftd.node.monitoring.memory_use import MemoryMonitor
 from raftd.node.monitoring.peer_status import Statuses
 from raftd.node.monitoring.settings_drift import SettingsCheck
 from raftd.node.peers.admission import Admission

@@ -26,8 +26,8 @@ from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.auth.authentication import Authentication
 from raftd.server.auth.permissions import Permissions, is_login_valid
+from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
-from raftd.server.limiter import ConnectionLimiter
 from raftd.server.runtime.sockets import is_secure, tune, unsent, write_immediately
 
 #: The maximum time in milliseconds spent on one connection per reactor iteration, so that one

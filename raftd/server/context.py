@@ -13,7 +13,7 @@ from raftd.server.runtime.reactor import Pauses
 
 if TYPE_CHECKING:
     from raftd.pki.certificates import Certificates
-    from raftd.server.limiter import ConnectionLimiter
+    from raftd.server.client_limits import ConnectionLimiter
     from raftd.server.peer.protocol import PeerTransport
 
 

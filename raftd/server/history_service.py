@@ -27,7 +27,7 @@ from raftd.node.node import Node
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.periodic import repeat
 from raftd.server.runtime.slices import run_in_slices
-from raftd.storage.worker import Worker
+from raftd.storage.disk_worker import Worker
 
 FILE_NAME = "history"
 #: Seconds between saves. A large history is saved less often, to limit the average write rate.

@@ -31,9 +31,9 @@ from raftd.server.auth.permissions import (
     require_used_tube,
     submit_login,
 )
+from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.connection import MAX_PENDING_REQUESTS, ClientConnection, ConnectionFactory
 from raftd.server.context import ServerContext
-from raftd.server.limiter import ConnectionLimiter
 from raftd.server.stats import stats
 from raftd.wire.line import (
     AUTHORIZED,

@@ -19,7 +19,7 @@ Invariants:
   prevents startup. Body files are the exception: their content is checked when it is read.
 - A failed write to the log or the vote file is never retried: the process exits (R17).
 
-Read `filesystem.py` and `worker.py` for the interfaces to disks and threads. Continue with the
+Read `filesystem.py` and `disk_worker.py` for the interfaces to disks and threads. Continue with the
 four kinds of files: `records.py` and `log.py`, `vote.py`, `snapshots.py` and `bodies.py`.
 `incoming.py` receives the leader's snapshot. `store.py` orders the writes, and `recovery.py` checks
 the files against each other. `inspect.py` serves the offline tools, and `slot_directories.py`

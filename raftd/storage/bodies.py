@@ -21,8 +21,8 @@ from zlib import crc32
 
 import msgspec
 
+from raftd.storage.disk_worker import Worker, run_operation
 from raftd.storage.filesystem import FileSystem, remove_if_exists
-from raftd.storage.worker import Worker, run_operation
 
 _T = TypeVar("_T")
 

@@ -21,9 +21,9 @@ from raftd.errors import CorruptionError
 from raftd.limits import LIMITS, SNAPSHOT_CHUNKS_IN_FLIGHT
 from raftd.raft.messages import Snapshot
 from raftd.storage.bodies import BodyFile, BodyFiles, body_path, is_intact
+from raftd.storage.disk_worker import Worker, run_operation
 from raftd.storage.filesystem import FileSystem, remove_if_exists, write_and_sync
 from raftd.storage.snapshots import Meta, SnapshotParts, SnapshotReader, snapshot_path
-from raftd.storage.worker import Worker, run_operation
 
 _RECEIVED = "received.part"
 

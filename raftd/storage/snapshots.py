@@ -32,8 +32,8 @@ from raftd.raft.messages import Configuration, Snapshot
 from raftd.raft.ready import Base
 from raftd.schema.levels import Since
 from raftd.storage.bodies import BodyFile, BodyFiles, body_path, is_intact, read_padded
+from raftd.storage.disk_worker import Worker, run_operation
 from raftd.storage.filesystem import FileSystem, list_by_number, remove_if_exists
-from raftd.storage.worker import Worker, run_operation
 
 _T = TypeVar("_T")
 

@@ -22,6 +22,7 @@ from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import ENTRY_OVERHEAD_BYTES, Entry, Snapshot, total_bytes
 from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.storage.bodies import BodyFiles
+from raftd.storage.disk_worker import Worker, run_operation
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.incoming import IncomingSnapshot
 from raftd.storage.log import SCARCE_BYTES, RecoveredLog, SegmentedLog
@@ -35,7 +36,6 @@ from raftd.storage.recovery import (
 )
 from raftd.storage.snapshots import Meta, Snapshots, SnapshotWriter
 from raftd.storage.vote import Identity, VoteFile
-from raftd.storage.worker import Worker, run_operation
 
 #: Maximum size of a write that may run in the reactor thread. Handing such a write to another
 #: thread costs more CPU time than performing it. Larger writes always run in the writer thread, so

@@ -15,7 +15,7 @@ from raftd.testing.fake_jobs import OUTCOMES
 from raftd.work.bridge import run_blocking
 from raftd.work.options import is_async
 from raftd.work.outcome import Attempt, OutcomeName
-from raftd.work.policies import PolicyReader
+from raftd.work.policy_reader import PolicyReader
 from raftd.work.reserving.burst import Burst
 
 

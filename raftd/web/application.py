@@ -14,8 +14,8 @@ from raftd.errors import ConfigError
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
 from raftd.server.auth.authentication import Authentication
+from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
-from raftd.server.limiter import ConnectionLimiter
 from raftd.server.reporter import EventReporter
 from raftd.server.runtime.periodic import repeat
 from raftd.server.stats import own_status

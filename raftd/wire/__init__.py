@@ -15,8 +15,8 @@ Invariants:
 Read the files in this order:
 
 1. `buffer.py`, `line.py` and `line_replies.py`: the line protocol.
-2. `frames.py`, `client/` and `checks.py`: the client protocol and its validation. `legacy.py`
-   supports older clients, and `tolerant.py` supports newer nodes.
+2. `frames.py`, `client/` and `validation.py`: the client protocol and its validation. `legacy.py`
+   supports older clients, and `unknown_fields.py` supports newer nodes.
 3. `peer.py` and `join.py`: the messages between nodes.
 4. `policy_document.py` and `schedule_document.py`: the formats that users write.
 """

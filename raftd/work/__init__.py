@@ -22,7 +22,7 @@ Invariants:
 
 Read `options.py` and `outcome.py`, then `threads.py` or `tasks.py`, which run ordinary and
 `async def` functions, and `abandoned.py` for functions that do not return. `commands/` runs a
-program for each job. `processes.py` supervises worker processes (`child.py`) through their
+program for each job. `supervisor.py` supervises worker processes (`child.py`) through their
 `heartbeat.py`; `signals.py` and `recycling.py` stop them. `reserving/` decides how many jobs to
 prefetch, and when a burst ends. `startup/` starts a worker from a command line.
 """

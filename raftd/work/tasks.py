@@ -25,7 +25,7 @@ from raftd.work.options import (
     log,
 )
 from raftd.work.outcome import Attempt
-from raftd.work.policies import PolicyReader
+from raftd.work.policy_reader import PolicyReader
 from raftd.work.recycling import Recycling
 from raftd.work.reserving.burst import Burst
 from raftd.work.reserving.prefetch import Prefetcher

@@ -18,7 +18,7 @@ from raftd.work.bridge import run_blocking
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
 from raftd.work.outcome import Attempt
-from raftd.work.policies import PolicyReader
+from raftd.work.policy_reader import PolicyReader
 from raftd.work.recycling import Recycling
 from raftd.work.reserving.burst import Burst
 from raftd.work.reserving.prefetch import Prefetcher

@@ -27,8 +27,8 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.server.auth.authentication import Authentication
+from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
-from raftd.server.limiter import ConnectionLimiter
 from raftd.server.reporter import EventReporter
 from raftd.server.runtime.periodic import repeat
 from raftd.server.stats import own_status

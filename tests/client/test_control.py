@@ -29,7 +29,7 @@ from raftd.client import (
     TimedOut,
     TooLarge,
 )
-from raftd.client.brokers.store import ResultStore
+from raftd.client.brokers.result_store import ResultStore
 from raftd.client.calls.tracing import ProcessSpan
 from raftd.limits import MAX_FOUND_JOBS, MAX_HEADERS, MAX_HEADERS_LENGTH, MAX_WAITS
 from raftd.testing.local_cluster import LocalCluster, wait_for

@@ -15,8 +15,8 @@ from raftd.storage.records import ID_BYTES
 from raftd.storage.snapshots import SnapshotReader
 from raftd.storage.vote import decode_slot
 from raftd.wire import client, line, peer
-from raftd.wire.checks import find_problem, find_search_problem
 from raftd.wire.frames import FrameDecoder, frame
+from raftd.wire.validation import find_problem, find_search_problem
 
 
 def _pieces(data: bytes, random: Random) -> list[bytes]:

@@ -9,13 +9,13 @@ from pathlib import Path
 
 from celery import Celery, signals
 
-from raftd.client.brokers import attempts
+from raftd.client.brokers import follow_ups
 from raftd.client.drivers.base import Driver
 from raftd.client.drivers.thread import ThreadDriver
 
 app = Celery(broker=os.environ["RAFTD_URL"], **json.loads(os.environ["WORKER_SETTINGS"]))
 
-attempts.ROOM_TIMEOUT_S = app.conf.get("room_timeout_s", attempts.ROOM_TIMEOUT_S)
+follow_ups.ROOM_TIMEOUT_S = app.conf.get("room_timeout_s", follow_ups.ROOM_TIMEOUT_S)
 if timeout_s := app.conf.get("client_timeout_s"):
     for driver in (Driver, ThreadDriver):
         driver.__init__.__kwdefaults__["timeout"] = timeout_s

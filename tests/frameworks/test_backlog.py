@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from raftd.client import Client, ResultGone, TubeFull
-from raftd.client.brokers.store import ResultStore
+from raftd.client.brokers.result_store import ResultStore
 from raftd.testing.local_cluster import LocalCluster, LocalError, wait_for
 from tests.client.harness import url
 from tests.frameworks import backlog

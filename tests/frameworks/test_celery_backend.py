@@ -15,8 +15,8 @@ from celery.app.task import Context  # noqa: E402
 
 from raftd.celery.chords import ChordState  # noqa: E402
 from raftd.client import Client, Refused, ResultGone  # noqa: E402
-from raftd.client.brokers import store  # noqa: E402
-from raftd.client.brokers.attempts import TaskAttempt, current_attempt  # noqa: E402
+from raftd.client.brokers import result_store  # noqa: E402
+from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt  # noqa: E402
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
 from raftd.client.core.session import Core  # noqa: E402
 from raftd.testing.local_cluster import LocalCluster, wait_for  # noqa: E402
@@ -70,7 +70,7 @@ def test_result_and_chord_member_need_few_round_trips(app):
     for request, expected in [(first, 4), (second, 2)]:
         with (
             patch.object(Client, "_call", autospec=True, side_effect=Client._call) as single,
-            patch.object(store, "call_all", side_effect=store.call_all) as batch,
+            patch.object(result_store, "call_all", side_effect=result_store.call_all) as batch,
         ):
             finish(app, request)
         assert single.call_count + batch.call_count == expected
@@ -86,7 +86,10 @@ def test_success_wakes_readers_that_an_earlier_try_has_left_waiting(app, raftd):
     with pytest.raises(celery.exceptions.TimeoutError), patch.object(Core, "wait", refuse_wait):
         app.AsyncResult(id).get(timeout=0.2)
     assert raftd.peek(**signal)
-    with patch.object(store.ResultStore, "announce", side_effect=Killed), pytest.raises(Killed):
+    with (
+        patch.object(result_store.ResultStore, "announce", side_effect=Killed),
+        pytest.raises(Killed),
+    ):
         app.backend.mark_as_done(id, 1)
     app.backend.mark_as_done(id, 2)
     assert (raftd.peek(**signal), app.AsyncResult(id).result) == (None, 1)
@@ -353,7 +356,7 @@ def test_worker_fails_the_chord_of_a_task_whose_job_is_already_dead(app, monkeyp
     with app.connection_for_read() as connection:
         message = connection.SimpleQueue(app.conf.task_default_queue).get(timeout=WAIT_S)
         message.reject()
-    monkeypatch.setattr("raftd.client.brokers.links._BURIED_S", 0)
+    monkeypatch.setattr("raftd.client.brokers.result_links._BURIED_S", 0)
     monkeypatch.setattr(celery_worker_created, "is_set", lambda: True)
     request = Context(message.headers | message.payload[2])
     app.backend.mark_as_failure(request.id, KeyError("too slow"), request=request)

@@ -164,7 +164,7 @@ def test_retry_omits_a_traceback_that_does_not_fit(broker, worker, raftd):
 
 def test_message_is_kept_if_its_retry_finds_no_room(broker, worker, raftd, monkeypatch):
     """The message fills the tube itself."""
-    monkeypatch.setattr("raftd.client.brokers.attempts.ROOM_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("raftd.client.brokers.follow_ups.ROOM_TIMEOUT_S", 0.05)
 
     def work():
         raise ValueError("again")

@@ -88,7 +88,7 @@ def test_worker_has_time_to_store_the_error_of_a_job_that_it_buries(app, raftd, 
     result = app.send_task("task")
     raftd.reserve(tube).bury("rejected")
     assert result.state == "PENDING"
-    monkeypatch.setattr("raftd.client.brokers.links._BURIED_S", 0)
+    monkeypatch.setattr("raftd.client.brokers.result_links._BURIED_S", 0)
     assert result.state == "FAILURE"
 
 

@@ -13,7 +13,7 @@ taskiq = pytest.importorskip("taskiq", reason="requires pip install 'raftd[taski
 import raftd.dramatiq as raftd_dramatiq  # noqa: E402
 import raftd.taskiq as raftd_taskiq  # noqa: E402
 from raftd.client import ResultGone  # noqa: E402
-from raftd.client.brokers.store import ResultStore  # noqa: E402
+from raftd.client.brokers.result_store import ResultStore  # noqa: E402
 from raftd.schema import replies as r  # noqa: E402
 from tests.client.harness import record_puts, reject_operations  # noqa: E402
 from tests.frameworks.harness import evict_values  # noqa: E402

@@ -9,8 +9,8 @@ from uuid import uuid4
 import pytest
 
 from raftd.client import AsyncClient, Refused, TooLarge
-from raftd.client.brokers import store as store_module
-from raftd.client.brokers.store import AsyncResultStore, ResultStore
+from raftd.client.brokers import result_store as store_module
+from raftd.client.brokers.result_store import AsyncResultStore, ResultStore
 from raftd.client.calls import jobs as job_calls
 from raftd.testing.local_cluster import wait_for
 

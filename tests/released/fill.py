@@ -133,7 +133,7 @@ def fill_lifetimes(queue: Any) -> None:
 def fill_workflows(queue: Any) -> None:
     """Create large bodies, headers, outcomes, groups, a parent job and stored values (feature
     level 8)."""
-    from raftd.client.brokers.store import ResultStore
+    from raftd.client.brokers.result_store import ResultStore
 
     queue.put("large", LARGE_BODY, key="large-1", headers={"trace": "7"}, time_limit=CENTURY_S)
     queue.set_policy("outcomes", {"retain_s": CENTURY_S})

@@ -20,7 +20,7 @@ from raftd import config
 from raftd.backups.restore import restore
 from raftd.cli.main import main
 from raftd.client import Client
-from raftd.client.brokers.store import ResultStore
+from raftd.client.brokers.result_store import ResultStore
 from raftd.common import exit_signals
 from raftd.daemon.service import RaftdService
 from raftd.jobs.model.job import StoredBody

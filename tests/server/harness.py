@@ -17,8 +17,8 @@ from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Right
 from raftd.server.auth.authentication import Authentication
+from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
-from raftd.server.limiter import ConnectionLimiter
 from raftd.server.line import LineServerFactory
 from raftd.server.native.protocol import ClientServerFactory
 from raftd.server.reporter import EventReporter

@@ -6,7 +6,7 @@ from base64 import b64decode
 
 import pytest
 
-from raftd.jobs.handlers.damage import DAMAGE_ERROR
+from raftd.jobs.handlers.damaged_bodies import DAMAGE_ERROR
 from raftd.jobs.model.job import JobState
 from raftd.schema import operations as o
 from raftd.schema import replies as r

@@ -20,7 +20,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import WAITING_MS, Job, JobState, SessionKey
 from raftd.jobs.model.job_events import JobEventKind, RunSessions
 from raftd.jobs.model.session import NO_NODE
-from raftd.jobs.tracking.tables import NO_DETAILS
+from raftd.jobs.tracking.job_details import NO_DETAILS
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import read_consistently, read_log
 

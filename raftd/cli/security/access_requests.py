@@ -7,8 +7,8 @@ from raftd.errors import CommandRefused
 from raftd.jobs.auth.users import Access, Token, User, removes_access
 from raftd.schema.replies import AccessChanged, AccessRefused
 from raftd.schema.users import Change, Password, find_operator_methods
-from raftd.wire.checks import find_access_problem
 from raftd.wire.client import ChangeAccessRequest, UserInfo, UsersFound, UsersRequest
+from raftd.wire.validation import find_access_problem
 
 #: Error message for each reason in `AccessRefused`.
 _ERRORS = {

@@ -37,8 +37,8 @@ from raftd.schema.users import (
     SetPassword,
     SetQuota,
 )
-from raftd.wire.checks import find_access_problem
 from raftd.wire.client import UserInfo, UsersFound, WhoAmIRequest
+from raftd.wire.validation import find_access_problem
 
 
 @click.group(short_help="Manage users, passwords and quotas.")

@@ -22,8 +22,8 @@ from raftd.client.results import JobInfo
 from raftd.client.retry import Duration
 from raftd.limits import MAX_CREDIT, MAX_ERROR_LENGTH, MAX_PROGRESS_LENGTH, MAX_TRACEBACK_LENGTH
 from raftd.schema import operations
-from raftd.wire.checks import INVALID_TUBE
 from raftd.wire.line import is_tube_name
+from raftd.wire.validation import INVALID_TUBE
 
 Body = bytes | str
 #: An idempotency key or a unique key.

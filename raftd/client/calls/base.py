@@ -18,7 +18,7 @@ from raftd.errors import RaftdError
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.wire import client as w
-from raftd.wire.checks import find_problem
+from raftd.wire.validation import find_problem
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)

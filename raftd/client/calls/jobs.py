@@ -26,7 +26,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.search import Search, SearchState
 from raftd.wire import client as w
-from raftd.wire.checks import find_search_problem
+from raftd.wire.validation import find_search_problem
 
 #: Maximum number of jobs per `reserve_many` call. The call is split into several requests, because
 #: a single large command would delay other clients.

@@ -22,7 +22,7 @@ from raftd.client.results import JobView
 from raftd.client.verdicts import Snooze
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.wire.checks import find_problem
+from raftd.wire.validation import find_problem
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer

@@ -21,7 +21,6 @@ from raftd.schema import replies as r
 from raftd.schema.figures import Figures
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
 from raftd.wire import client as w
-from raftd.wire.checks import MAX_TUBES_PER_REQUEST
 from raftd.wire.policy_document import (
     PolicyDocument,
     TubePolicy,
@@ -29,6 +28,7 @@ from raftd.wire.policy_document import (
     to_document,
     to_policy,
 )
+from raftd.wire.validation import MAX_TUBES_PER_REQUEST
 
 Policies = Mapping[str, PolicyDocument | Mapping[str, object] | None]
 KickState = Literal["", "buried", "delayed"]

@@ -21,9 +21,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from raftd.client.core.leader_shortcut import Shortcut
 from raftd.client.core.link import Link
 from raftd.client.core.nodes import Nodes, Target
-from raftd.client.core.shortcut import Shortcut
 from raftd.client.core.waits import Awaited, PendingWaits
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import (

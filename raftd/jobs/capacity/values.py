@@ -1,4 +1,4 @@
-"""The values in which the frameworks store results (`raftd/client/brokers/store.py`).
+"""The values in which the frameworks store results (`raftd/client/brokers/result_store.py`).
 
 To a client, a value is a unique job that stays delayed until it expires. It is stored without the
 activity, policy record and timers of such a job, which halves its size. The tube's index of delayed

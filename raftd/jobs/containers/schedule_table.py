@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.tracking.tables import JobDetails
+from raftd.jobs.tracking.job_details import JobDetails
 from raftd.limits import MAX_SCHEDULES
 from raftd.schema import replies as r
 from raftd.schema.operations import Plan

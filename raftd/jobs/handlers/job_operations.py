@@ -8,7 +8,7 @@ from raftd.jobs import placement, reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.handlers import control, parents
+from raftd.jobs.handlers import cancel_and_progress, parents
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
@@ -262,8 +262,8 @@ JOB_HANDLERS: dict[type[o.JobsOperation], Callable[..., r.Reply]] = {
     o.Bury: bury,
     o.Touch: touch,
     o.KickJobs: kick_job,
-    o.CancelJobs: control.cancel,
-    o.StartJobs: control.start,
-    o.ReportProgress: control.report_progress,
+    o.CancelJobs: cancel_and_progress.cancel,
+    o.StartJobs: cancel_and_progress.start,
+    o.ReportProgress: cancel_and_progress.report_progress,
     o.CloseParents: parents.close,
 }

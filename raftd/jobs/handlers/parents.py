@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.handlers import control
+from raftd.jobs.handlers import cancel_and_progress
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
@@ -73,4 +73,4 @@ def _cancel_next_child(queue: Queue, id: int) -> None:
         dependencies.drop_parent(queue, id)
     if child in queue.workflows.parent_ids:
         queue.steps += queue.costs.eviction
-        control.cancel_job(queue, queue.jobs[child])
+        cancel_and_progress.cancel_job(queue, queue.jobs[child])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from raftd.jobs.handlers import damage, transitions
+from raftd.jobs.handlers import damaged_bodies, transitions
 from raftd.jobs.model.session import ClientSession, GatewayState
 from raftd.jobs.sessions import subscriptions
 from raftd.jobs.sessions.waits import find_reserved_jobs, join_queues, send_reply
@@ -77,7 +77,7 @@ def _repeat_reply(queue: Queue, session: ClientSession, id: int, operation: o.Op
     elif (
         type(operation) is o.Reserve
         and queue.level >= VERSION_0_4_LEVEL
-        and damage.are_set_aside(queue, reply)
+        and damaged_bodies.are_set_aside(queue, reply)
     ):
         _reserve_again(queue, session, id, operation)
     else:

@@ -17,8 +17,8 @@ from raftd.jobs.model.group import GroupRules
 from raftd.jobs.model.job import JobState, StoredBody
 from raftd.jobs.model.tube import Lease
 from raftd.jobs.policies.results import FinishedJob
-from raftd.jobs.tracking.endings import Ending
-from raftd.jobs.tracking.tables import AttemptState, JobDetails
+from raftd.jobs.tracking.job_details import AttemptState, JobDetails
+from raftd.jobs.tracking.outcomes import Ending
 from raftd.schema.commands import LowMemory, Settings
 from raftd.schema.levels import Since
 from raftd.schema.operations import Plan

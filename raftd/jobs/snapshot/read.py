@@ -35,7 +35,7 @@ from raftd.jobs.policies import records
 from raftd.jobs.sessions import waits
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.workflows import dependencies, groups
-from raftd.jobs.workflows.tables import Parent
+from raftd.jobs.workflows.state import Parent
 from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_4_LEVEL
 
 

@@ -2,7 +2,7 @@
 
 Most jobs have no such data, so it is stored in separate tables, and adds nothing to their size.
 
-Read `tables.py` first. `attempts.py` applies time limits, cancellations and the history of failures
-to reservations, and `endings.py` remembers how recent jobs ended, for clients that wait for them.
-`search.py` finds jobs by their content, and `error_kinds.py` groups their errors.
+Read `job_details.py` first. `attempts.py` applies time limits, cancellations and the history of
+failures to reservations, and `outcomes.py` remembers how recent jobs ended, for clients that wait
+for them. `search.py` finds jobs by their content, and `error_kinds.py` groups their errors.
 """

@@ -8,7 +8,7 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import ClientSession
 from raftd.jobs.state import Queue
-from raftd.jobs.tracking.tables import AttemptState
+from raftd.jobs.tracking.job_details import AttemptState
 from raftd.limits import MAX_FAILED_ATTEMPT_LENGTH, MAX_FAILED_ATTEMPTS, MAX_TRACEBACK_LENGTH
 from raftd.schema import replies as r
 from raftd.schema.levels import VERSION_0_3_LEVEL

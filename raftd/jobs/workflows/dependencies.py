@@ -16,7 +16,7 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import WAITING_MS, Job
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
-from raftd.jobs.workflows.tables import Parent
+from raftd.jobs.workflows.state import Parent
 from raftd.schema.levels import VERSION_0_4_LEVEL
 from raftd.schema.replies import JobOutcome
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import force_setattr
 
-from raftd.jobs.handlers.damage import DAMAGE_ERROR
+from raftd.jobs.handlers.damaged_bodies import DAMAGE_ERROR
 from raftd.jobs.model.job import StoredBody
 from raftd.node.bodies.copies import BodyCopies
 from raftd.node.gateway.ordered_channel import CommandQueue

@@ -5,6 +5,6 @@ its conclusions as entries, which all nodes then apply identically. This package
 state: a new leader continues from the replicated state.
 
 Read `forwards.py` for clients' batches, then `timers.py` and `proposals.py` for the leader's own
-entries. `schedules.py` proposes scheduled jobs at the times that `calendar.py` computes.
-`memory.py` decides on the entries that enforce the memory limit.
+entries. `schedules.py` proposes scheduled jobs at the times that `cron.py` computes.
+`memory_limit.py` decides on the entries that enforce the memory limit.
 """

@@ -12,7 +12,7 @@ from raftd.errors import Overloaded
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MIN_FREE_DISK_BYTES, TICK_MS
 from raftd.node.config import NodeConfig
-from raftd.node.leader.memory import find_memory_change
+from raftd.node.leader.memory_limit import find_memory_change
 from raftd.node.peers.admission import Admission
 from raftd.node.peers.levels import FeatureLevels
 from raftd.node.peers.positions import Positions

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from raftd.jobs.containers.schedule_table import Schedule
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MAX_SCHEDULES
-from raftd.node.leader import calendar
+from raftd.node.leader import cron
 from raftd.node.leader.proposals import can_propose, try_propose
 from raftd.node.wall_clock import SystemClocks
 from raftd.raft.core import Raft
@@ -117,12 +117,12 @@ def _next_tick(schedule: Schedule, now_ms: int) -> Tick:
     plan, due_ms, last_ms = schedule.plan, schedule.next_ms, schedule.last_ms
     name, version = schedule.name, schedule.version
     if not due_ms:
-        return Tick(name, version, 0, calendar.first(plan, now_ms), False)
+        return Tick(name, version, 0, cron.first(plan, now_ms), False)
     if now_ms - due_ms <= MISSED_AFTER_MS or plan.at_ms:
-        return Tick(name, version, due_ms, calendar.next_occurrence(plan, due_ms, due_ms), True)
+        return Tick(name, version, due_ms, cron.next_occurrence(plan, due_ms, due_ms), True)
     # All past occurrences were missed, except any that fired before the clock jumped.
-    is_missed = due_ms > last_ms or calendar.next_occurrence(plan, due_ms, last_ms) <= now_ms
-    next_ms = calendar.next_occurrence(plan, due_ms, now_ms)
+    is_missed = due_ms > last_ms or cron.next_occurrence(plan, due_ms, last_ms) <= now_ms
+    next_ms = cron.next_occurrence(plan, due_ms, now_ms)
     return Tick(name, version, due_ms, next_ms, plan.puts_missed and is_missed)
 
 
@@ -132,7 +132,7 @@ def _correct_next_tick(schedule: Schedule, now_ms: int) -> Tick | None:
     Raises the same exceptions as `occurrences.first`.
     """
     due_ms = schedule.next_ms
-    next_ms = calendar.after_jump(schedule.plan, due_ms, schedule.last_ms, now_ms)
+    next_ms = cron.after_jump(schedule.plan, due_ms, schedule.last_ms, now_ms)
     if not 0 < next_ms < due_ms - MISSED_AFTER_MS:
         return None
     return Tick(schedule.name, schedule.version, due_ms, next_ms, False)

@@ -19,7 +19,7 @@ from raftd.server.auth.login_failures import Failures, failure_keys
 from raftd.server.auth.password_queue import PasswordQueue
 from raftd.server.auth.permissions import Permissions
 from raftd.server.runtime.sockets import is_secure, source_key
-from raftd.wire.checks import is_user_name
+from raftd.wire.validation import is_user_name
 
 #: Maximum length of a token in characters.
 MAX_TOKEN_LENGTH = 128

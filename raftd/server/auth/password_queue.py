@@ -20,7 +20,7 @@ from raftd.limits import MAX_LOGIN_RECORDS, PASSWORD_TIMEOUT_S, SALT_BYTES
 from raftd.schema.users import Login
 from raftd.server.auth.login_failures import Failures, failure_keys
 from raftd.server.runtime.sockets import source_key
-from raftd.wire.checks import is_user_name
+from raftd.wire.validation import is_user_name
 
 #: Maximum number of queued passwords per address, and of addresses.
 MAX_PASSWORDS_PER_ADDRESS = 4

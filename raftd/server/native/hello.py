@@ -26,8 +26,8 @@ from raftd.node.node import Node
 from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.schema import replies as r
 from raftd.schema.users import Login
+from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.connection import ClientConnection
-from raftd.server.limiter import ConnectionLimiter
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.sockets import is_secure
 from raftd.wire import client as w

@@ -25,7 +25,7 @@ from raftd.limits import (
 )
 from raftd.node.gateway.ordered_channel import Done, scan_nothing, size_of
 from raftd.node.gateway.session_channel import SessionChannel
-from raftd.node.leader.calendar import find_time_problem
+from raftd.node.leader.cron import find_time_problem
 from raftd.node.node import Node
 from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.schema import commands as c
@@ -46,9 +46,9 @@ from raftd.server.auth.permissions import (
     submit_login,
 )
 from raftd.server.auth.refusals import OPERATE, READ_ALL, explain, explain_commands
+from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.connection import MAX_PENDING_REQUESTS, ConnectionFactory
 from raftd.server.context import ServerContext
-from raftd.server.limiter import ConnectionLimiter
 from raftd.server.native.admin import (
     ClusterRequest,
     administer,
@@ -64,8 +64,8 @@ from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.sockets import is_host_unresponsive, is_secure, shorten_keepalive
 from raftd.server.stats import overview
 from raftd.wire import client as w
-from raftd.wire.checks import find_access_problem, find_problem, find_search_problem
 from raftd.wire.legacy import LegacyFailed, LegacyRequest, to_command
+from raftd.wire.validation import find_access_problem, find_problem, find_search_problem
 
 _REQUEST_BYTES = 64
 #: Seconds after which a session's connection is closed if its host does not respond, and the

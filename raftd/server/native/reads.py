@@ -40,7 +40,7 @@ from raftd.server.auth.permissions import (
 from raftd.server.auth.refusals import OPERATE
 from raftd.server.native.workflows import find_child_results, find_groups, find_wait_reason
 from raftd.wire import client as w
-from raftd.wire.checks import MAX_TUBES_PER_REQUEST, find_problem
+from raftd.wire.validation import MAX_TUBES_PER_REQUEST, find_problem
 
 #: The maximum number of tubes, schedules or events in a reply.
 MAX_TUBES_LISTED = 1_000

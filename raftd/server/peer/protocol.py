@@ -23,7 +23,7 @@ from raftd.common.clock import Clock
 from raftd.errors import FrameError
 from raftd.limits import HELLO_TIMEOUT_S, MAX_UNKNOWN_PEERS, UNTRUSTED_TEXT_CHARACTERS
 from raftd.node.node import Node
-from raftd.server.limiter import RefusalLog
+from raftd.server.client_limits import RefusalLog
 from raftd.server.runtime.sockets import is_secure, tune_peer, write_immediately
 from raftd.wire.frames import FrameDecoder
 from raftd.wire.join import JoinReply, JoinRequest, decode_join, encode_join

@@ -27,8 +27,8 @@ from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.auth.authentication import Authentication
 from raftd.server.auth.permissions import Permissions
+from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
-from raftd.server.limiter import ConnectionLimiter
 from raftd.server.runtime.sockets import unsent, write_immediately
 from raftd.web.auth.cookies import BrowserSession
 from raftd.web.auth.csrf import BROWSER_HEADERS, has_unknown_host, is_cross_site

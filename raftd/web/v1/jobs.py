@@ -36,9 +36,9 @@ from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
-from raftd.wire.checks import MAX_TUBES_PER_REQUEST
 from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64
+from raftd.wire.validation import MAX_TUBES_PER_REQUEST
 
 #: The maximum number of events in the history of a job.
 MAX_HISTORY_EVENTS = 1_000

@@ -12,7 +12,7 @@ from raftd.jobs.containers.schedule_table import Schedule, without_body
 from raftd.jobs.handlers.schedules import with_defaults
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MAX_SCHEDULES
-from raftd.node.leader.calendar import find_time_problem
+from raftd.node.leader.cron import find_time_problem
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.server.auth.permissions import estimate_scan_steps
@@ -21,9 +21,9 @@ from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import Page, QueueApi, Version
-from raftd.wire.checks import find_problem
 from raftd.wire.client import ScheduleInfo
 from raftd.wire.schedule_document import ScheduleDocument, ScheduleState, to_plan
+from raftd.wire.validation import find_problem
 
 
 class PauseSchedule(s.Input):

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.group import MAX_COMPARED_GROUPS
-from raftd.jobs.workflows.tables import Parent
+from raftd.jobs.workflows.state import Parent
 from raftd.limits import (
     MAX_CHILDREN_SCANNED,
     MAX_FOUND_JOBS,
@@ -28,9 +28,9 @@ from raftd.web.v1.base import QueueApi, find_tube
 from raftd.web.v1.jobs import Completion, encode_result
 from raftd.web.v1.put import JobFields, check_sizes, explain_no_room, to_put
 from raftd.web.v1.results import Result
-from raftd.wire.checks import find_problem
 from raftd.wire.client import BlockReason
 from raftd.wire.policy_document import TubeName
+from raftd.wire.validation import find_problem
 
 _PARENT_PROBLEMS = ("no-such-job", "not-a-parent")
 _FINISH_PROBLEMS = (

@@ -83,7 +83,7 @@ from raftd.wire.client.users import (
 )
 from raftd.wire.frames import decode_body, frame
 from raftd.wire.legacy import LegacyRequest
-from raftd.wire.tolerant import drop_unknown_fields
+from raftd.wire.unknown_fields import drop_unknown_fields
 
 _MAGIC = b"raftd-client"
 VERSION = 1

@@ -19,7 +19,7 @@ from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
 from raftd.work.commands.guard import Guard
 from raftd.work.commands.process_trees import MARKER, ProcessTree
 from raftd.work.outcome import CommandFailed
-from raftd.work.policies import PolicyReader
+from raftd.work.policy_reader import PolicyReader
 from raftd.work.signals import signal_name
 
 #: Seconds between SIGTERM and SIGKILL when a reservation expires or the worker shuts down.

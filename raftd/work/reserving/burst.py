@@ -8,7 +8,7 @@ from typing import Any
 from raftd.client import AsyncClient, Client
 from raftd.work.bridge import resolve
 from raftd.work.options import log
-from raftd.work.policies import PolicyReader
+from raftd.work.policy_reader import PolicyReader
 from raftd.work.reserving.dependencies import DependentJobs
 
 #: Seconds to wait for the first connection. A burst must end, even if the URL is wrong.

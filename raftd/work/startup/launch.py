@@ -93,7 +93,7 @@ def launch(
 
     if not _needs_supervisor(processes, options, is_embedded):
         raise SystemExit(_run(options, names, command, Heartbeat(options.concurrency)))
-    from raftd.work.processes import Processes
+    from raftd.work.supervisor import Processes
 
     raise SystemExit(Processes(processes, run_child, options).run())
 

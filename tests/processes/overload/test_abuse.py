@@ -19,7 +19,7 @@ from click.testing import CliRunner
 
 from raftd.cli.main import main
 from raftd.lab.bench.loaders.generator import LoadResult, Spec
-from raftd.server.limiter import RESERVED_DESCRIPTORS
+from raftd.server.client_limits import RESERVED_DESCRIPTORS
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests.paths import ROOT
 from tests.processes.harness import Closed, LineClient, ProcessCluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.server.limiter import LOGIN_TIMEOUT_S, ConnectionLimiter
+from raftd.server.client_limits import LOGIN_TIMEOUT_S, ConnectionLimiter
 from tests.server.harness import Listener, Listeners, make_users
 
 TOKEN = "raftd-of-root"

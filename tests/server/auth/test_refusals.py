@@ -17,7 +17,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import Grant, Right
-from raftd.server.limiter import (
+from raftd.server.client_limits import (
     LOGIN_TIMEOUT_S,
     MAX_REFUSAL_LINES,
     MAX_REFUSAL_SOURCES,

@@ -14,7 +14,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.session import ConnectionSession
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.tracking.tables import AttemptState
+from raftd.jobs.tracking.job_details import AttemptState
 from raftd.jobs.workflows.groups import find_next
 from raftd.lab.sim.model import dependencies, groups, policies
 from raftd.lab.sim.model.queue import Model

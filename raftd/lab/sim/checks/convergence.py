@@ -26,7 +26,7 @@ from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.model.queue import RESERVE
 from raftd.lab.sim.simulation import Simulation
 from raftd.node.leader.schedules import MISSED_AFTER_MS
-from raftd.node.monitoring.memory import SUFFICIENT_FRACTION
+from raftd.node.monitoring.memory_use import SUFFICIENT_FRACTION
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import ReplicationState
 from raftd.raft.quorum import has_majority

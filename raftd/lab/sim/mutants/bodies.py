@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.jobs.handlers import damage
+from raftd.jobs.handlers import damaged_bodies
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.node.bodies import reader
 from raftd.node.bodies.repair import BodyRepair
@@ -72,7 +72,7 @@ def _connection_closed(original: Any) -> Any:
 
 @mutant(
     "damaged job keeps the credit of its subscription",
-    damage,
+    damaged_bodies,
     "_refund_credit",
     detected_by_simulator=False,
 )

@@ -12,8 +12,8 @@ from raftd.jobs.model.session import Wait
 from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts, search
-from raftd.jobs.tracking.endings import Endings
-from raftd.jobs.tracking.tables import DetailsTable
+from raftd.jobs.tracking.job_details import DetailsTable
+from raftd.jobs.tracking.outcomes import Endings
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.node.monitoring.job_events import JobEventBuffer

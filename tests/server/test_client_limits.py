@@ -8,8 +8,8 @@ from collections.abc import Callable
 from twisted.trial.unittest import SynchronousTestCase
 
 from raftd.limits import MAX_DESCRIPTORS
-from raftd.server import limiter
-from raftd.server.limiter import (
+from raftd.server import client_limits
+from raftd.server.client_limits import (
     CLIENT_BUDGET_MS,
     MIN_CLIENTS,
     RESERVED_DESCRIPTORS,
@@ -132,7 +132,7 @@ class DescriptorLimitTests(SynchronousTestCase):
         self.raised: list[tuple[int, int]] = []
         self.patch(resource, "getrlimit", lambda which: (soft, hard))
         self.patch(resource, "setrlimit", lambda which, both: self.raised.append(both))
-        return limiter.max_client_connections()
+        return client_limits.max_client_connections()
 
     def test_descriptor_limit_is_raised_to_hard_limit(self) -> None:
         self.assertEqual(self.find_limit(1_024, 4_096), 4_096 - RESERVED_DESCRIPTORS)

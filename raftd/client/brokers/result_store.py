@@ -12,7 +12,7 @@ its two steps, the signal expires.
 The cluster evicts the oldest values and signals when it needs their memory, except for pinned
 values, which count as part of the queue. A wait for an evicted value raises ResultGone.
 
-A reader also follows the links in `links.py`, to learn of a value that will never be stored.
+A reader also follows the links in `result_links.py`, to learn of a value that will never be stored.
 
 All methods are idempotent. Times are in seconds, and a `ttl` of None means no expiration.
 """
@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 from raftd.client.brokers.batches import BATCH_SIZE, call_all
-from raftd.client.brokers.links import Ending, ResultLinks
+from raftd.client.brokers.result_links import Ending, ResultLinks
 from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import puts as put_calls

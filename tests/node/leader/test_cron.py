@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftd.node.leader.calendar import after_jump, find_time_problem, first, next_occurrence
+from raftd.node.leader.cron import after_jump, find_time_problem, first, next_occurrence
 from raftd.schema.operations import NewJob, Plan
 
 JOB = NewJob(1, 0, 1_000, b"")

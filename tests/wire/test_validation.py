@@ -7,14 +7,14 @@ from typing import get_args
 import pytest
 
 from raftd.schema import operations as o
-from raftd.wire import checks
+from raftd.wire import validation
 
 JOB = o.NewJob(0, 0, 1_000, b"")
 
 
-@pytest.mark.parametrize("kind", get_args(o.Operation | checks._Part))
+@pytest.mark.parametrize("kind", get_args(o.Operation | validation._Part))
 def test_every_field_has_a_check(kind):
-    assert checks._find_checks(kind) or kind is o.End
+    assert validation._find_checks(kind) or kind is o.End
 
 
 @pytest.mark.parametrize(
@@ -59,4 +59,4 @@ def test_every_field_has_a_check(kind):
     ],
 )
 def test_problem_names_the_invalid_field(operation, field):
-    assert checks.find_problem(operation).partition(":")[0] == field
+    assert validation.find_problem(operation).partition(":")[0] == field

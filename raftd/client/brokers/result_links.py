@@ -18,8 +18,8 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftd.client.brokers.attempts import mark_broker_puts
 from raftd.client.brokers.batches import call_all, to_rejection
+from raftd.client.brokers.follow_ups import mark_broker_puts
 from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import puts as put_calls

@@ -7,7 +7,7 @@ from msgspec import Struct
 from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.side_tables import OptionTable, SideTable, SideTables
 from raftd.jobs.containers.text_size import header_bytes, text_bytes
-from raftd.jobs.tracking.endings import Endings
+from raftd.jobs.tracking.outcomes import Endings
 from raftd.schema.operations import Headers, Put
 
 #: A failed attempt: its log time, the name of its worker (or ""), and its error.

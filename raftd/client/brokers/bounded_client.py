@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftd.client.blocking import Client
-from raftd.client.brokers.attempts import current_attempt
+from raftd.client.brokers.follow_ups import current_attempt
 from raftd.client.brokers.support import celery_worker_started
 from raftd.client.calls.base import Call, T
 from raftd.schema import operations

@@ -9,7 +9,7 @@ from __future__ import annotations
 from raftd.jobs.capacity import sizes, upkeep
 from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.jobs.machine import StateMachine
-from raftd.node.monitoring.memory import is_near_limit
+from raftd.node.monitoring.memory_use import is_near_limit
 from raftd.schema.commands import Evict, LowMemory, MemoryLimit
 from raftd.schema.levels import VERSION_0_4_LEVEL
 
