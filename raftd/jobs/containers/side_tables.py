@@ -4,7 +4,7 @@ A field of `Job` costs memory for every job, so headers, errors, groups and the 
 side tables. Creating a `SideTable` is enough for its rows to be counted in the memory estimate and
 in `Queue.items`, removed with their jobs, and freed with the state. A new table takes two edits:
 
-1. Create it in the state of its feature, for example in `tracking/tables.py`.
+1. Create it in the state of its feature, for example in `tracking/job_details.py`.
 2. Add a piece for its rows to `SideTablePiece` in `snapshot/format.py`.
 """
 

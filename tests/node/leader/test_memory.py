@@ -45,7 +45,7 @@ def delete(cluster, client, ids):
 def test_puts_are_rejected_until_the_queue_is_well_below_the_limit():
     cluster = start()
     client = Client(cluster, follower(cluster))
-    assert put(cluster, client, 225) is r.InsertedMany
+    assert put(cluster, client, 218) is r.InsertedMany
     assert client.node.memory_bytes >= LIMIT
     assert put(cluster, client) is r.OutOfMemory
     delete(cluster, client, range(1, 19))
@@ -65,7 +65,7 @@ def test_limit_of_a_member_that_is_down_applies_after_a_restart():
     cluster.crash(2)
     cluster.start(1, 2)
     client = Client(cluster, 1)
-    assert put(cluster, client, 225) is r.InsertedMany
+    assert put(cluster, client, 218) is r.InsertedMany
     assert put(cluster, client) is r.OutOfMemory
 
 
@@ -82,7 +82,7 @@ def test_idempotency_keys_do_not_block_an_empty_queue():
 def test_below_level_8_low_memory_counts_as_low_disk_space():
     cluster = start(level=7)
     client = Client(cluster, follower(cluster))
-    assert put(cluster, client, 225) is r.InsertedMany
+    assert put(cluster, client, 218) is r.InsertedMany
     assert put(cluster, client) is r.OutOfMemory
     assert client.node.machine.is_disk_space_low
     assert not client.node.machine.is_memory_low
