@@ -9,8 +9,8 @@ Read the files in this order:
 
 1. `signals.py`: keeps a task's job if a message or result of the task was not stored.
 2. `pools.py`: makes sure that the worker acknowledges each task that has run.
-3. `backend.py`: stores results in a `ResultStore`, and sends the callbacks of chords.
-4. `chords.py`: records the finished members of a chord.
+3. `backend.py`: stores results in a `ResultStore`.
+4. `chords.py`: records the finished members of a chord, and sends its callback.
 5. `endings.py`: finds the results that never arrive if a job is dead, cancelled or expired.
 6. `scheduled.py`: lists the delayed tasks for `inspect scheduled`.
 7. `reports.py`: reports the outcome of each task to the cluster.

@@ -8,19 +8,17 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from math import inf
 from time import time
 from typing import Any, TypeVar
 
 from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
-from celery.canvas import maybe_signature
-from celery.result import GroupResult, ResultSet, allow_join_result, result_from_tuple
+from celery.result import GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from kombu.utils.functional import LRUCache
 
 from raftd.celery import endings, signals  # noqa: F401 - `signals` marks follow-up puts
-from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState
+from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, finish_member
 from raftd.client import Client, RaftdError, Refused, ResultGone
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, persist
@@ -357,65 +355,5 @@ class RaftdBackend(KeyValueStoreBackend):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
         if not request.group or not request.id:
             return
-        chord = self._chord(request.group)
-        own = self.encode(
-            [request.group_index, request.id, state, self.encode_result(result, state)]
-        )
-        member = f"{request.id} {request.group_index}"  # a header can repeat a frozen signature
-        finish = partial(chord.finish, member, ensure_bytes(own), state == states.SUCCESS)
-        if (completion := self._persist(finish)) is None:
-            return
-        callback = maybe_signature(request.chord, app=self.app)
-        header = self._persist(chord.get_header)
-        try:
-            outcomes = completion.outcomes
-            results = self._unpack(outcomes) if header is None else self._join(header, outcomes)
-        except Exception as error:  # a member has raised it
-            self._fail(request.group, callback, error, "Join error")
-        else:
-            try:
-                callback.apply_async([results], raftd_key=completion.key)
-            except Exception as error:  # for example, the results cannot be serialized
-                self._fail(request.group, callback, error, "Callback error")
-                return  # the member's job is buried. A kick sends the callback again.
-        self._persist(chord.end)
-        self._values.links.remove(self._to_header_key(request.group))
-
-    def _unpack(self, outcomes: list[bytes]) -> list[Any]:
-        """Return the results in the order of the header. Raises ChordError if a member failed."""
-        members = sorted(map(self.decode, outcomes), key=lambda m: inf if m[0] is None else m[0])
-        results = []
-        for _, id, state, result in members:
-            is_error = state in states.EXCEPTION_STATES
-            value = self.exception_to_python(result) if is_error else result
-            if state in states.PROPAGATE_STATES:
-                raise exceptions.ChordError(f"Dependency {id} raised {value!r}") from value
-            results.append(value)
-        return results
-
-    def _join(self, header: bytes, outcomes: list[bytes]) -> list[Any]:
-        """Return the results in the structure of the header. Raises the error of a failed member.
-
-        The results come from the chord's outcomes, because the tasks' own results can be evicted.
-        """
-        members = {id: (state, result) for _, id, state, result in map(self.decode, outcomes)}
-
-        def resolve(node: Any) -> Any:
-            if isinstance(node, GroupResult):
-                return [resolve(child) for child in node.results]
-            if node.id not in members:  # the task has not reported to this chord under its id
-                with allow_join_result():
-                    return node.get(timeout=self.app.conf.result_chord_join_timeout)
-            state, result = members[node.id]
-            value = self.exception_to_python(result) if state in states.EXCEPTION_STATES else result
-            if state in states.PROPAGATE_STATES:
-                raise value
-            return value
-
-        return [resolve(node) for node in result_from_tuple(self.decode(header), self.app).results]
-
-    def _fail(self, group_id: str, callback: Any, error: Exception, step: str) -> None:
-        log.error("chord %r has failed: %r", group_id, error)
-        if not isinstance(error, exceptions.ChordError):
-            error = exceptions.ChordError(f"{step}: {error!r}")
-        self.chord_error_from_stack(callback, error)
+        if finish_member(self, self._chord(request.group), request, state, result):
+            self._values.links.remove(self._to_header_key(request.group))

@@ -1,4 +1,4 @@
-"""The progress of a chord.
+"""The progress of a chord, and the sending of its callback.
 
 A chord has a store of its own, with one value for each finished member, so a member that runs
 twice counts once. The member that completes the set claims the chord, sends the callback, and then
@@ -11,11 +11,23 @@ the store of the members, and therefore outlasts evictions too.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import logging
+from functools import partial
+from math import inf
+from typing import Any, NamedTuple
+
+from celery import exceptions, states
+from celery.backends.base import Backend
+from celery.canvas import maybe_signature
+from celery.result import GroupResult, allow_join_result, result_from_tuple
+from kombu.utils.encoding import ensure_bytes
 
 from raftd.client import Client
+from raftd.client.brokers.follow_ups import persist
 from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.store_names import to_nested_name
+
+log = logging.getLogger("raftd.celery")
 
 DEFAULT_NAMESPACE = "celery"
 #: Seconds for which an ended chord ignores redelivered tasks.
@@ -40,6 +52,7 @@ class ChordState:
     """The stored state of the chord `key`, which expires after `ttl_s`. Methods are idempotent."""
 
     def __init__(self, client: Client, namespace: str, key: str, ttl_s: float | None) -> None:
+        self.client = client
         self._values = ResultStore(client, namespace)
         self._members = ResultStore(client, _to_store_name(namespace, key))
         self._added = ResultStore(client, _to_store_name(namespace, f"{key};added"))
@@ -102,3 +115,76 @@ class ChordState:
         self._values.delete(self._header_key)
         self._members.clear()
         self._added.clear()
+
+
+def finish_member(
+    backend: Backend, chord: ChordState, request: Any, state: str, result: Any
+) -> bool:
+    """Record a member's outcome, and send the callback if it is the last.
+
+    Return whether this has ended the chord.
+    """
+    own = [request.group_index, request.id, state, backend.encode_result(result, state)]
+    member = f"{request.id} {request.group_index}"  # a header can repeat a frozen signature
+    outcome, is_success = ensure_bytes(backend.encode(own)), state == states.SUCCESS
+    completion = persist(chord.client, partial(chord.finish, member, outcome, is_success))
+    if completion is None:
+        return False
+    callback = maybe_signature(request.chord, app=backend.app)
+    header, outcomes = persist(chord.client, chord.get_header), completion.outcomes
+    try:
+        results = _unpack(backend, outcomes) if header is None else _join(backend, header, outcomes)
+    except Exception as error:  # a member has raised it
+        _fail(backend, request.group, callback, error, "Join error")
+    else:
+        try:
+            callback.apply_async([results], raftd_key=completion.key)
+        except Exception as error:  # for example, the results cannot be serialized
+            _fail(backend, request.group, callback, error, "Callback error")
+            return False  # the member's job is buried. A kick sends the callback again.
+    persist(chord.client, chord.end)
+    return True
+
+
+def _unpack(backend: Backend, outcomes: list[bytes]) -> list[Any]:
+    """Return the results in the order of the header. Raises ChordError if a member failed."""
+    members = sorted(map(backend.decode, outcomes), key=lambda m: inf if m[0] is None else m[0])
+    results = []
+    for _, id, state, result in members:
+        is_error = state in states.EXCEPTION_STATES
+        value = backend.exception_to_python(result) if is_error else result
+        if state in states.PROPAGATE_STATES:
+            raise exceptions.ChordError(f"Dependency {id} raised {value!r}") from value
+        results.append(value)
+    return results
+
+
+def _join(backend: Backend, header: bytes, outcomes: list[bytes]) -> list[Any]:
+    """Return the results in the structure of the header. Raises the error of a failed member.
+
+    The results come from the chord's outcomes, because the tasks' own results can be evicted.
+    """
+    members = {id: (state, result) for _, id, state, result in map(backend.decode, outcomes)}
+
+    def resolve(node: Any) -> Any:
+        if isinstance(node, GroupResult):
+            return [resolve(child) for child in node.results]
+        if node.id not in members:  # the task has not reported to this chord under its id
+            with allow_join_result():
+                return node.get(timeout=backend.app.conf.result_chord_join_timeout)
+        state, result = members[node.id]
+        value = backend.exception_to_python(result) if state in states.EXCEPTION_STATES else result
+        if state in states.PROPAGATE_STATES:
+            raise value
+        return value
+
+    return [
+        resolve(node) for node in result_from_tuple(backend.decode(header), backend.app).results
+    ]
+
+
+def _fail(backend: Backend, group_id: str, callback: Any, error: Exception, step: str) -> None:
+    log.error("chord %r has failed: %r", group_id, error)
+    if not isinstance(error, exceptions.ChordError):
+        error = exceptions.ChordError(f"{step}: {error!r}")
+    backend.chord_error_from_stack(callback, error)
