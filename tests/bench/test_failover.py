@@ -5,12 +5,19 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
-from raftd.lab.bench.failover import FAULTS, measure
+from raftd.lab.bench.failover import FAULTS, _Clients, measure
 from raftd.lab.bench.servers.raftd import RaftdServer
 from tests.cli.harness import run
+
+
+def test_outage_includes_the_time_before_the_first_reply():
+    clients = _Clients(SimpleNamespace(addresses=[]))
+    clients.reply_times = [9.999, *(10.5 + number / 1_000 for number in range(100))]
+    assert clients.measure_outage_s(began=10, ended=10.001) == 0.5
 
 
 @pytest.mark.load

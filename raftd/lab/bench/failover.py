@@ -122,7 +122,8 @@ class _Clients:
             _TIMEOUT_S,
             "replies to puts after the fault",
         )
-        times = sorted(at_s for at_s in list(self.reply_times) if at_s > began)
+        # The outage can begin before the next reply, so `began` must count as one.
+        times = [began, *sorted(at_s for at_s in list(self.reply_times) if at_s > began)]
         return max(later - earlier for earlier, later in itertools.pairwise(times))
 
 
