@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import tracemalloc
 
@@ -170,8 +171,12 @@ def test_estimate_is_a_close_upper_bound(kind, monkeypatch):
     FILLS[kind](queue)
     queue.machine.tracking.endings = Endings()  # they count as part of the process
     pieces = list(dump(queue.machine))
-    load(pieces)  # fill the caches of the decoder
-    loaded, size_bytes = measure(lambda: load(pieces))
+    gc.disable()  # a full collection would empty the free lists, and change what is traced
+    try:
+        load(pieces)  # fill the caches of the decoder
+        loaded, size_bytes = measure(lambda: load(pieces))
+    finally:
+        gc.enable()
     assert estimate_bytes(loaded) == estimate_bytes(queue.machine)
     max_ratio = 1.7 if "headers" in kind else 1.4  # short strings are smaller in newer Pythons
     assert size_bytes <= estimate_bytes(loaded) <= max_ratio * size_bytes
