@@ -203,7 +203,7 @@ if __name__ == "__main__":
     import raftd.client.blocking
     import raftd.common.console_width
     import raftd.daemon.process
-    import raftd.pki.certificates
+    import raftd.pki.certificate_loader
     import raftd.server.runtime.log_format
     import raftd.server.tls
     import raftd.tap  # noqa: F401

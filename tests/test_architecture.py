@@ -24,7 +24,7 @@ _LOCAL_CLUSTERS = "testing lab.secure_cluster lab.workload"
 _RULES: dict[str, tuple[str, bool]] = {
     **dict.fromkeys(("common", "errors", "limits", "config", "schema", "raft"), ("", False)),
     "pki": ("config", False),
-    "pki.certificates": ("config pki", True),
+    "pki.certificate_loader": ("config pki", True),
     "jobs": ("schema", False),
     "wire": ("schema raft.messages raft.admin_results", False),
     "storage": ("raft.messages raft.membership raft.ready schema.levels", False),
@@ -144,7 +144,7 @@ def test_modules_import_only_allowed_packages(module):
             "raftd.cli",
             "raftd.lab.bench",
             "raftd.lab.chaos",
-            "raftd.pki.certificates",
+            "raftd.pki.certificate_loader",
             "raftd.client.drivers.twisted",
         ), f"{module} imports a reactor"
         assert imported.split(".")[0] != "pickle"

@@ -48,8 +48,8 @@ from raftd.server.runtime.memory_limit import find_memory_limit, scale_buffers
 from raftd.server.runtime.periodic import repeat
 from raftd.server.runtime.reactor import IterationReactor, Pauses, find_call_soon
 from raftd.server.runtime.snapshot_fork import ForkSnapshotWriter
+from raftd.storage.consistency import REPLACE_ADVICE
 from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.recovery import REPLACE_ADVICE
 from raftd.storage.slot_directories import mark_removed
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity

@@ -12,5 +12,5 @@ Invariants:
 - Certificates and revocation lists can be replaced without a restart.
 
 Read `pem.py` for the files, `uris.py` for identities, `authority.py` for issuing, `revocations.py`
-for the matching of revoked certificates, and `certificates.py` for a node's TLS contexts.
+for the matching of revoked certificates, and `certificate_loader.py` for TLS contexts.
 """

@@ -12,7 +12,7 @@ import raftd
 from raftd.server.runtime.reactor import Pauses
 
 if TYPE_CHECKING:
-    from raftd.pki.certificates import Certificates
+    from raftd.pki.certificate_loader import Certificates
     from raftd.server.client_limits import ConnectionLimiter
     from raftd.server.peer.protocol import PeerTransport
 

@@ -18,7 +18,7 @@ from twisted.internet.protocol import connectionDone
 from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
 
-from raftd.pki.certificates import Context, describe_verify_error
+from raftd.pki.certificate_loader import Context, describe_verify_error
 from raftd.server.runtime.sockets import unsent
 
 #: The maximum plain text size of a TLS record.

@@ -7,7 +7,7 @@ import pytest
 from raftd.config import Tls
 from raftd.errors import RaftdError
 from raftd.pki import authority, pem
-from raftd.pki.certificates import Certificates
+from raftd.pki.certificate_loader import Certificates
 
 
 def create_files(directory, cluster):

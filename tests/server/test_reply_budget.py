@@ -17,7 +17,7 @@ from raftd.config import Tls, TlsMode
 from raftd.jobs.model.job import JobState
 from raftd.limits import SESSION_TIMEOUT_MS
 from raftd.pki.authority import new_authority, new_node, save
-from raftd.pki.certificates import Certificates
+from raftd.pki.certificate_loader import Certificates
 from raftd.schema import operations as o
 from raftd.schema.commands import Settings
 from raftd.schema.levels import FEATURE_LEVEL

@@ -14,9 +14,9 @@ from twisted.internet.protocol import Protocol, connectionDone
 from twisted.protocols.policies import WrappingFactory
 
 from raftd.config import Tls
-from raftd.pki import certificates as certificates_module
+from raftd.pki import certificate_loader as certificates_module
 from raftd.pki.authority import new_authority, new_client, new_node, save
-from raftd.pki.certificates import MAX_SESSIONS, Certificates
+from raftd.pki.certificate_loader import MAX_SESSIONS, Certificates
 from raftd.server.runtime.sockets import unsent
 from raftd.server.secure_transport import SecureTransport
 from tests.server.harness import MemoryTransport

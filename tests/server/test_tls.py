@@ -32,7 +32,7 @@ from raftd.pki.authority import (
     save,
     write,
 )
-from raftd.pki.certificates import Certificates
+from raftd.pki.certificate_loader import Certificates
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.tls import MAX_HANDSHAKES, MAX_PEER_HANDSHAKES, SecureListener, find_remote_uris
 from tests.server.harness import MemoryTransport

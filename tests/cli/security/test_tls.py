@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from raftd.cli.main import main
 from raftd.client.tls import parse_tls_files
 from raftd.pki.authority import CertifiedKey, new_authority, new_node, read_key, save
-from raftd.pki.certificates import find_uris
+from raftd.pki.certificate_loader import find_uris
 from raftd.pki.pem import read_certificates, read_crls
 
 # Removed functions of pyOpenSSL or cryptography would break TLS with a later version.

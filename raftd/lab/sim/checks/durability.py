@@ -20,9 +20,9 @@ from raftd.raft.messages import (
     RequestVoteReply,
 )
 from raftd.raft.ready import NO_BASE, Persist
+from raftd.storage.consistency import recover_log
 from raftd.storage.inspect import find_snapshots
 from raftd.storage.log import SegmentedLog
-from raftd.storage.recovery import recover_log
 from raftd.storage.vote import Identity, VoteFile
 from raftd.wire.peer import Forward, PeerMessage
 

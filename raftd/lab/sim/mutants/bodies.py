@@ -12,7 +12,7 @@ from raftd.node.bodies.replies import HeldReplies, find_jobs_without_body
 from raftd.node.snapshots.compaction import Compaction
 from raftd.storage import bodies
 from raftd.storage.bodies import BodyFile, BodyFileWriter
-from raftd.storage.incoming import IncomingSnapshot
+from raftd.storage.incoming_snapshot import IncomingSnapshot
 from raftd.storage.snapshots import Snapshots
 
 

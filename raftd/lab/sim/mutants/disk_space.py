@@ -11,7 +11,7 @@ from raftd.raft.disk import Room
 from raftd.raft.follower import Follower
 from raftd.raft.messages import AppendEntries
 from raftd.raft.reconfigure import Leadership
-from raftd.storage.incoming import IncomingSnapshot
+from raftd.storage.incoming_snapshot import IncomingSnapshot
 
 
 @mutant("follower stores entries until its disk is full", Room, "admit", seed=36)

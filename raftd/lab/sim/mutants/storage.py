@@ -12,7 +12,7 @@ from raftd.lab.sim.environment.disk import MemoryFile, MemoryFileSystem
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.raft.messages import Snapshot
 from raftd.raft.ready import HardState, Persist
-from raftd.storage.incoming import IncomingSnapshot
+from raftd.storage.incoming_snapshot import IncomingSnapshot
 from raftd.storage.log import SegmentedLog, Tail
 from raftd.storage.records import Damage, Scan
 from raftd.storage.snapshots import Snapshots, snapshot_path
