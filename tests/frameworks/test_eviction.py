@@ -83,7 +83,9 @@ def test_reader_pauses_if_its_signals_are_evicted(raftd, monkeypatch):
         signals.append(put)
         return r.InsertedMany(1 << 40, 1, False)  # no such job exists
 
+    store = ResultStore(raftd, str(uuid4()))
+    store.set("a", b"started", None)  # the wait for a first value needs no signal
     reject_operations(monkeypatch, evict)
-    assert ResultStore(raftd, str(uuid4())).wait("a", 0.5) is None
+    assert store.wait("a", 0.5, lambda value: False) is None
     assert 2 <= len(signals) <= 10
     assert {put.is_pinned for put in signals} == {False}
