@@ -45,7 +45,8 @@ def test_command_prints_a_ratio_for_each_pair(tmp_path):
     )
     assert [(row[0], row[2]) for row in rows] == [("put", "put"), ("put", "put"), ("work", "work")]
     for row in rows:
-        assert float(row[4]) == pytest.approx(
-            int(row[3].replace(",", "")) / int(row[1].replace(",", "")), abs=0.01
-        )
+        line, client = (int(rate.replace(",", "")) for rate in (row[1], row[3]))
+        # The ratio is computed before the rates are rounded.
+        lowest, highest = (client - 0.5) / (line + 0.5), (client + 0.5) / (line - 0.5)
+        assert lowest - 0.005 <= float(row[4]) <= highest + 0.005
     assert list(tmp_path.iterdir()) == []
