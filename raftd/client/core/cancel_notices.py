@@ -12,7 +12,7 @@ from raftd.schema import replies as r
 
 
 class CancelNotices(ReservedJobs):
-    """The part of a client that tells the program to stop working on a job."""
+    """The part of a client that notifies the program to stop working on a job."""
 
     def _stop_notice_received(self, notice: r.StopNotice) -> None:
         reservation = self.reservations.get((notice.job, notice.token))

@@ -26,7 +26,8 @@ T = TypeVar("T")
 class SideTable(MutableMapping[int, T]):
     """A mapping of job ids to rows, which counts their memory."""
 
-    #: The `get` method of the rows themselves, which saves a call.
+    #: The `get` method of the rows themselves, which saves a call. Unlike `Mapping.get`, its type
+    #: has no default value.
     get: Callable[[int], T | None]  # type: ignore[assignment]
 
     def __init__(

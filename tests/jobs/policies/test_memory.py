@@ -171,7 +171,7 @@ def test_estimate_is_a_close_upper_bound(kind, monkeypatch):
     FILLS[kind](queue)
     queue.machine.tracking.endings = Endings()  # they count as part of the process
     pieces = list(dump(queue.machine))
-    gc.disable()  # a full collection would empty the free lists, and change what is traced
+    gc.disable()  # a full collection would empty the free lists, and raise the traced size
     try:
         load(pieces)  # fill the caches of the decoder
         loaded, size_bytes = measure(lambda: load(pieces))
