@@ -35,12 +35,10 @@ from raftd.client.brokers.store_names import to_key_prefix
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
     REFUSED_RETRY_S,
-    TASK_TTR_S,
     celery_worker_created,
     celery_worker_started,
     count_allowed_copies,
     event_exchanges,
-    to_priority,
 )
 from raftd.client.calls import tubes as tube_calls
 from raftd.kombu.messages import (
@@ -184,7 +182,7 @@ class Channel(virtual.Channel):
         queues = persist(client, partial(self._lookup, exchange, routing_key))
         tubes = sorted({to_tube(queue or "") for queue in queues})
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
-        job_options = find_job_options(message)
+        job_options = find_job_options(message, level, self.reverse_priority)
         for start in range(0, len(tubes), step):
             id = publish(
                 client,
@@ -192,8 +190,6 @@ class Channel(virtual.Channel):
                 body,
                 copy_to=tubes[start + 1 : start + step],
                 only_existing=bool(exchange) or is_rpc_result(message, routing_key),
-                ttr=TASK_TTR_S,
-                priority=to_priority(-level if self.reverse_priority else level),
                 key=prefix + blake2b(f"{key} {tubes[start]}".encode(), digest_size=16).hexdigest(),
                 **job_options,
             )

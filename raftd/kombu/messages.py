@@ -10,6 +10,7 @@ from typing import Any
 from kombu.utils.json import dumps
 
 from raftd.client import Refused
+from raftd.client.brokers.support import TASK_TTR_S, to_priority
 from raftd.client.calls import puts as put_calls
 
 #: Options of `apply_async`, and the corresponding arguments of a put.
@@ -38,8 +39,11 @@ def move_options_to_headers(message: dict[str, Any]) -> None:
             message["headers"][name] = value
 
 
-def find_job_options(message: dict[str, Any]) -> dict[str, Any]:
-    """Return the arguments of a put that follow from a message, except for the priority."""
+def find_job_options(message: dict[str, Any], level: int, is_reversed: bool) -> dict[str, Any]:
+    """Return the arguments of a put that follow from a message with the priority `level`.
+
+    Higher levels run first. With `is_reversed`, level 0 runs first, as with Redis.
+    """
     headers = message["headers"]
     options = {option: headers[name] for name, option in _JOB_OPTIONS.items() if name in headers}
     if "task" in headers:
@@ -47,7 +51,8 @@ def find_job_options(message: dict[str, Any]) -> dict[str, Any]:
     # Do not set a TTL on tasks: a worker must receive an expired task to report it as revoked.
     elif expiration := message["properties"].get("expiration"):
         options["ttl"] = max(1, int(expiration)) / 1000
-    return options | {"run_at": _parse_eta(headers)}
+    priority = to_priority(-level if is_reversed else level)
+    return options | {"priority": priority, "ttr": TASK_TTR_S, "run_at": _parse_eta(headers)}
 
 
 def is_rpc_result(message: dict[str, Any], routing_key: str) -> bool:
