@@ -58,11 +58,7 @@ class PostgresqlConnection(LoadConnection):
     """A connection that uses the table `tube`. If `tube` is empty, only `query` is supported."""
 
     def __init__(
-        self,
-        address: tuple[str, int],
-        tube: str = "",
-        body: bytes = b"",
-        tls: TlsFiles | None = None,
+        self, address: tuple[str, int], tube: str, body: bytes, tls: TlsFiles | None = None
     ) -> None:
         super().__init__(address, tube, body, tls)
         self._put = _execute(b"put", body)

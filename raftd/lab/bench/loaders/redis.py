@@ -26,11 +26,7 @@ class RedisConnection(LoadConnection):
     _barrier = b""
 
     def __init__(
-        self,
-        address: tuple[str, int],
-        tube: str = "",
-        body: bytes = b"",
-        tls: TlsFiles | None = None,
+        self, address: tuple[str, int], tube: str, body: bytes, tls: TlsFiles | None = None
     ) -> None:
         super().__init__(address, tube, body, tls)
         ready = tube.encode()

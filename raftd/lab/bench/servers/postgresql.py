@@ -120,7 +120,7 @@ class PostgresqlServer(ExternalServer):
         return int(self._query(f'SELECT count(*) FROM "{tube}"')[0])
 
     def _query(self, sql: str) -> list[bytes]:
-        with closing(PostgresqlConnection(self.addresses[0], tls=self.tls)) as connection:
+        with closing(PostgresqlConnection(self.addresses[0], "", b"", self.tls)) as connection:
             return connection.query(sql)
 
 

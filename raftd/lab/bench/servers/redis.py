@@ -59,5 +59,5 @@ class RedisServer(ExternalServer):
         return self._request("EVAL", _COUNT_JOBS, "1", tube)
 
     def _request(self, *words: str) -> int:
-        with closing(RedisConnection(self.addresses[0])) as connection:
+        with closing(RedisConnection(self.addresses[0], "", b"")) as connection:
             return connection.request(*words)
