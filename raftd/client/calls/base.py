@@ -12,7 +12,6 @@ import msgspec
 
 from raftd.client.core.requests import ignore
 from raftd.client.core.reservations import Reservation
-from raftd.client.core.waits import Awaited
 from raftd.client.errors import ALLOWANCE_USED_UP, Refused, TooLarge, TubeFull
 from raftd.errors import RaftdError
 from raftd.schema import operations
@@ -31,7 +30,7 @@ Page = tuple[list[T], Cursor | None]
 class AwaitedJob(msgspec.Struct, frozen=True):
     """A job whose end a call waits for, or a value that does not exist yet."""
 
-    id: Awaited
+    id: w.Awaited
 
 
 class Call(msgspec.Struct, Generic[T_co], frozen=True):

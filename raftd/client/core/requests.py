@@ -24,7 +24,7 @@ import msgspec
 from raftd.client.core.leader_shortcut import Shortcut
 from raftd.client.core.link import Link
 from raftd.client.core.nodes import Nodes, Target
-from raftd.client.core.waits import Awaited, PendingWaits
+from raftd.client.core.waits import PendingWaits
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import (
     Draining,
@@ -524,7 +524,7 @@ class Requests(ABC):
             self._link.write(self._downgrade(read.request), now_s)
 
     def wait(
-        self, job: Awaited, now_s: float, until_s: float, deadline_s: float, done: Done
+        self, job: w.Awaited, now_s: float, until_s: float, deadline_s: float, done: Done
     ) -> None:
         """Wait for the end of a job until `until_s`, or until `deadline_s` if no node replies."""
         if self.is_closed:

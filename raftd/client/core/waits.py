@@ -29,12 +29,10 @@ _MAX_HELD = MAX_WAITS - _MAX_POLLS
 _LAST_REPLY_S = 1.0
 
 _Done = Callable[[Any], None]
-#: The id of a job, or the tube and the unique key of a value.
-Awaited = int | tuple[str, str]
 
 
 class _Wait(msgspec.Struct, eq=False):
-    job: Awaited
+    job: w.Awaited
     #: Time at which the caller's timeout expires.
     until_s: float
     #: Time at which the wait fails if no node has replied.
@@ -58,7 +56,7 @@ class PendingWaits:
         self._polls: dict[int, _Wait] = {}
         self._silent_since_s = 0.0
 
-    def add(self, job: Awaited, until_s: float, deadline_s: float, done: _Done) -> None:
+    def add(self, job: w.Awaited, until_s: float, deadline_s: float, done: _Done) -> None:
         self.active[done] = wait = _Wait(job, until_s, deadline_s, done)
         self._due.append(wait)
 

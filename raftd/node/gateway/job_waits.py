@@ -20,12 +20,9 @@ from raftd.limits import MAX_WAIT_MS, MAX_WAITS
 from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.node.state import NodeState
 from raftd.schema.replies import TooMany
-from raftd.wire.client import Waited
+from raftd.wire.client import Awaited, Waited
 
 _RESULT_GONE = "the result is gone: it has expired, or was evicted at the memory limit"
-
-#: The id of a job, or the tube and the unique key of a value.
-Awaited = int | tuple[str, str]
 
 
 def find_outcome(

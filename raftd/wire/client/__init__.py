@@ -35,6 +35,7 @@ from raftd.wire.client.encoding import (
     encode_response,
 )
 from raftd.wire.client.jobs import (
+    Awaited,
     ChildResults,
     ChildResultsRequest,
     Counted,
@@ -120,6 +121,7 @@ __all__ = [
     "AuditFound",
     "AuditRecord",
     "AuditRequest",
+    "Awaited",
     "BackupJobRequest",
     "BackupReply",
     "BackupRequest",

@@ -10,6 +10,9 @@ from raftd.schema.replies import Children, JobOutcome
 from raftd.schema.search import Search
 from raftd.wire.client.base import BaseMessage, BaseRequest
 
+#: The id of a job, or the tube and the unique key of a value.
+Awaited = int | tuple[str, str]
+
 
 class JobRequest(BaseRequest, frozen=True, tag=22):
     """Request a job's state and body. The reply is a `JobFound`."""
