@@ -211,6 +211,9 @@ SESSION_VERBS = {
 #: generator, as `SEPARATELY_SEEDED_FAULTS` have.
 CONTROL_VERBS = {"start": 4, "touch": 2, "progress": 1, "cancel": 3, "wait": 4, "find": 2}
 
+#: Weights of the requests of workers and frameworks. Some runs have them, with another generator.
+WORKER_VERBS = {"prefetch": 3, "start": 2, "put value": 2, "wait for value": 2}
+
 #: Per-entry budgets. With small budgets, most work is deferred to later entries. A process step
 #: takes simulated time in proportion to the fraction of the budget that it uses.
 BUDGETS: tuple[Costs, ...] = (
@@ -414,6 +417,10 @@ def plan(options: SimOptions) -> list[Event]:
             events.append(Event(flows.randrange(FAULT_MS), "session workflow", numbers(flows)))
         for _ in range(OPERATIONS // 8 if flows.random() < 0.15 else 0):
             events.append(Event(flows.randrange(FAULT_MS), "session import", numbers(flows)))
+        workers = Random(f"workers {options.seed}")
+        count = OPERATIONS // 4 if options.seed % 17 in (0, 4, 6, 7) else 0
+        for verb in workers.choices(list(WORKER_VERBS), list(WORKER_VERBS.values()), k=count):
+            events.append(Event(workers.randrange(FAULT_MS), f"session {verb}", numbers(workers)))
     for kind in options.faults:
         if kind in separate:
             events += occurrences(kind, Random(f"{kind} {options.seed}"))

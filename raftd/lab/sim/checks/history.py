@@ -64,6 +64,15 @@ Withheld = Mapping[tuple[int, int], bool]
 MAX_UNKNOWN = 0.2
 
 
+class HandBack(NamedTuple):
+    """The replacement of a subscription, by which a client hands back its prefetched jobs."""
+
+    #: The request id of the replaced subscription.
+    former_id: int
+    #: The tokens of the jobs that the client had started or finished, and therefore keeps.
+    kept_tokens: frozenset[int]
+
+
 class RecordedCall(msgspec.Struct):
     """A client request and its reply.
 
@@ -94,6 +103,8 @@ class RecordedCall(msgspec.Struct):
     operation: list[Any] | None = None
     #: Whether the client has half-closed the connection, so that a reserve no longer waits.
     stopped_waiting: bool = False
+    #: Set for a subscription that replaces another.
+    hand_back: HandBack | None = None
 
     @property
     def is_read(self) -> bool:
@@ -161,6 +172,7 @@ def check(
         [call for call in calls if call.is_read and call.replied_at is not None],
         problems,
         withheld or {},
+        _HandBackCheck(calls, withheld or {}, problems),
     )
     _check_requests(model, calls, problems)
     _match_sessions(commands, calls, problems)
@@ -287,12 +299,69 @@ def _withhold(command: list[Any], reply: list[Any], tokens: list[int]) -> list[A
     return [NOT_FOUND if command[0] == RESERVE_JOB else TIMED_OUT]
 
 
+class _HandBackCheck:
+    """Check that a client releases its prefetched jobs before it receives others (I57).
+
+    The model defines the effect of a release without a delay or a new priority.
+    """
+
+    def __init__(self, calls: list[RecordedCall], withheld: Withheld, problems: list[str]) -> None:
+        self._problems = problems
+        self._withheld_tokens = {token for _, token in withheld}
+        #: The keys of these tables are the token of a session and the id of a subscription.
+        self._by_new = {
+            (call.command[1], call.command[2]): call.hand_back for call in calls if call.hand_back
+        }
+        self._by_former = {
+            (session, hand_back.former_id): hand_back
+            for (session, _), hand_back in self._by_new.items()
+        }
+        self._pushed: dict[tuple[bytes, int], set[tuple[int, int]]] = defaultdict(set)
+        #: By session, the (id, token) of each job that must be released.
+        self._owed: dict[bytes, set[tuple[int, int]]] = defaultdict(set)
+        self._checked_requests = 0
+
+    def entry_applied(self, model: Model, replies: list[list[Any]]) -> None:
+        if not self._by_new:
+            return
+        served = []
+        for command, reply in zip(model.reply_commands, replies, strict=True):
+            if command[0] == SESSION_REQUEST and reply[2][0] == sessions.PUSHED:
+                id, token, *_ = reply[2][2]
+                self._pushed[command[1], command[2]].add((id, token))
+                served.append((command[1], command[2]))
+        for session, _, operation in model.applied_requests[self._checked_requests :]:
+            self._request_applied(session, *operation)
+        self._checked_requests = len(model.applied_requests)
+        # A client that has lost the right to work is not told which jobs were in transit.
+        for key in served if not model.users else ():
+            if (hand_back := self._by_new.get(key)) is not None:
+                owed = self._owed[key[0]] & self._pushed[key[0], hand_back.former_id]
+                self._problems += [
+                    f"I57: entry {model.index} delivers a job before job {job['id']} is handed back"
+                    for job in model.in_state("reserved")
+                    if (job["id"], job["token"]) in owed
+                ]
+
+    def _request_applied(self, session: bytes, tag: int, *args: Any) -> None:
+        owed = self._owed[session]
+        if tag == sessions.CANCEL and (hand_back := self._by_former.get((session, args[0]))):
+            exempt = hand_back.kept_tokens | self._withheld_tokens
+            owed.update(job for job in self._pushed[session, args[0]] if job[1] not in exempt)
+        elif tag in (sessions.RELEASE, sessions.FAIL, sessions.BURY, sessions.DEAD_LETTER):
+            jobs = owed.intersection(map(tuple, args[0]))
+            if jobs and (tag, *args[1:]) != (sessions.RELEASE, 0, None):
+                self._problems.append(f"I57: jobs are handed back with operation {[tag, *args]}")
+            owed -= jobs
+
+
 def _replay(
     model: Model,
     entries: Sequence[LogEntry],
     reads: list[RecordedCall],
     problems: list[str],
     withheld: Withheld,
+    hand_backs: _HandBackCheck,
 ) -> tuple[dict[int, list[_ModelReply]], list[_Command]]:
     """Replay the log through the model and verify the results of `reads`.
 
@@ -309,6 +378,7 @@ def _replay(
             _check_read(model, reads.pop(), problems)
         batches_before = len(model.batches)
         model_replies = model.apply_entry(entry.time_ms, entry.data)
+        hand_backs.entry_applied(model, [reply for _, _, reply in model_replies])
         if len(model.batches) > batches_before:
             tag, node, incarnation, _, batch = msgspec.msgpack.decode(entry.data)
             assert tag == BATCH

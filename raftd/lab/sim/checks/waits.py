@@ -1,4 +1,4 @@
-"""Check that a node answers a wait as soon as its job has ended (I46)."""
+"""Check that a node answers a wait as soon as its job has ended or its value exists (I46)."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ def watch_waits(process: Process) -> None:
         poll()
         for id in node.job_waits.by_job:
             outcome = find_outcome(node.machine, id, node.machine.now_ms, EVERY_TUBE).outcome
-            text = f"node {process.node_id} still waits for job {id}, which is {outcome}"
-            require(outcome == "pending", "I46", text)
+            text = f"node {process.node_id} still waits for {id}, which is {outcome}"
+            # A value that is evicted as soon as it is stored leaves no key for the node to match.
+            is_evicted = isinstance(id, tuple) and outcome == "removed"
+            require(outcome == "pending" or is_evicted, "I46", text)
 
     # Patch the instance, so that production code needs no hooks for the simulator.
     node.job_waits.poll = checked  # type: ignore[method-assign]

@@ -19,6 +19,7 @@ from raftd.lab.sim.checks.waits import EVERY_TUBE
 from raftd.lab.sim.environment.process import Process
 from raftd.limits import MAX_FOUND_JOBS
 from raftd.raft.admin_results import AdminOutcome
+from raftd.schema.levels import required_level
 from raftd.wire import client as w
 
 
@@ -36,22 +37,40 @@ class JobReads:
         self._checks = checks
         self._calls = calls
         self._channel = process.node.open_session(on_lost)
+        #: The log time of the latest read. It can be later than that of the latest entry.
+        self._clock_ms = 0
+        self._watch_clock()
+
+    def _watch_clock(self) -> None:
+        read = self._channel.read
+
+        def timed_read(query: Callable[..., Any], done: Callable[[Any, int], None]) -> None:
+            def timed_query(machine: StateMachine, now_ms: int, *session: int) -> Any:
+                self._clock_ms = max(self._clock_ms, now_ms)
+                return query(machine, now_ms, *session)
+
+            read(timed_query, done)
+
+        # Patch the instance, so that production code needs no hooks for the simulator.
+        self._channel.read = timed_read  # type: ignore[assignment, method-assign]
 
     def wait(self, request: w.WaitRequest, send: Callable[[w.Answer], None]) -> None:
         node, sent_at = self._process.node, self._now_us()
-        if node.machine.level < request.since:
+        if node.machine.level < required_level(request):
             send(w.Answer(request.id, 0, w.Failed(AdminOutcome.INVALID, "not supported")))
             return
 
         def done(found: Any, index: int) -> None:
-            self._record(
-                ["wait", request.job, found.result], sent_at, index, [found.outcome, found.tube]
-            )
+            if request.value is None:
+                command = ["wait", request.job, found.result]
+                self._record(command, sent_at, index, [found.outcome, found.tube])
+            else:
+                command = ["wait-value", *request.value, found.outcome, found.result]
+                self._record(command, sent_at, index, found.outcome)
             send(w.Answer(request.id, index, found))
 
-        node.job_waits.wait(
-            self._channel, request.job, request.timeout_ms, lambda: EVERY_TUBE, done
-        )
+        awaited = request.value or request.job
+        node.job_waits.wait(self._channel, awaited, request.timeout_ms, lambda: EVERY_TUBE, done)
 
     def find(self, request: w.FindRequest, send: Callable[[w.Answer], None]) -> None:
         search, sent_at = request.search, self._now_us()
@@ -84,6 +103,6 @@ class JobReads:
         return self._process.world.scheduler.now_us
 
     def _record(self, command: list[Any], sent_at: int, index: int, reply: object) -> None:
-        self._calls.append(
-            RecordedCall(command, sent_at, replied_at=self._now_us(), index=index, reply=reply)
-        )
+        call = RecordedCall(command, sent_at, replied_at=self._now_us(), index=index, reply=reply)
+        call.clock_ms = self._clock_ms
+        self._calls.append(call)

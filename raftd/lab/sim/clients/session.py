@@ -18,7 +18,7 @@ from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.core.session import Core
 from raftd.client.retry import Retry
 from raftd.lab.sim.checks import Checks
-from raftd.lab.sim.checks.history import RecordedCall
+from raftd.lab.sim.checks.history import HandBack, RecordedCall
 from raftd.lab.sim.clients import workflows
 from raftd.lab.sim.clients.job_reads import JobReads
 from raftd.lab.sim.clients.users import NODE_LOGIN, Users
@@ -115,6 +115,10 @@ class SimSession:
         self._connection: _Connection | None = None
         self._calls_by_id: dict[tuple[bytes, int], RecordedCall] = {}
         self._subscription: Subscription | None = None
+        #: The tokens of the jobs that this client has started or finished.
+        self._used_tokens: set[int] = set()
+        #: By session token, and the request id of the new subscription.
+        self._hand_backs: dict[tuple[bytes, int], HandBack] = {}
         self._puts = 0
         self._parents: list[int] = []
         world.scheduler.after(_TICK_US, self._tick)
@@ -192,7 +196,8 @@ class SimSession:
             case "finish" if reserved:
                 self._finish(reserved[x % len(reserved)], y, z)
             case "start" if self._subscription is not None:
-                self.core.take(self._subscription, self._now_s)
+                if taken := self.core.take(self._subscription, self._now_s):
+                    self._used_tokens.add(taken.job.token)
             case "touch" if reserved:
                 self._request(operations.Touch([reservation.key for reservation in reserved]))
             case "progress" if reserved:
@@ -211,8 +216,15 @@ class SimSession:
                     if reserved and y % 2
                     else self._choose_job(x)
                 )
-                until_s = self._now_s + (0, 1, 8)[z % 3]
-                self.core.wait(id, self._now_s, until_s, until_s + 1, _ignore_result)
+                self._wait(id, z)
+            case "put value":
+                self._request(workflows.choose_value(Random(x), self._make_body(x)))
+            case "wait for value":
+                put = workflows.choose_value(Random(x), b"")
+                assert put.unique is not None
+                self._wait((put.tube, put.unique.key), z)
+            case "prefetch":
+                self._prefetch(tube, y, z)
             case "workflow" | "import":
                 self._send_workflow_operation(x, reserved, is_import=verb == "import")
             case "find":
@@ -256,6 +268,25 @@ class SimSession:
             case "break":
                 self.break_connection()
         self._flush()
+
+    def _wait(self, awaited: w.Awaited, number: int) -> None:
+        until_s = self._now_s + (0, 1, 8)[number % 3]
+        self.core.wait(awaited, self._now_s, until_s, until_s + 1, _ignore_result)
+
+    def _prefetch(self, tube: str, y: int, z: int) -> None:
+        """Raise the prefetch count, hand the prefetched jobs back, or both, as a worker does."""
+        subscription = self._subscription
+        if subscription is None or subscription.is_closed:
+            self._subscription = Subscription([tube], 2 + y % 4, lambda: None)
+            self.core.subscribe(self._subscription, self._now_s)
+        elif subscription.id and subscription.prefetch:
+            if y % 3 != 0:
+                self.core.set_prefetch(subscription, subscription.prefetch + 2, self._now_s)
+            former_id = subscription.id
+            if y % 3 != 1 and self.core.hand_back(subscription, 1 + z % 2, self._now_s):
+                self._hand_backs[self.core.token, subscription.id] = HandBack(
+                    former_id, frozenset(self._used_tokens)
+                )
 
     def _make_body(self, x: int) -> bytes:
         self._puts += 1
@@ -319,6 +350,7 @@ class SimSession:
         self._request(operations.SetSchedule(_SCHEDULES[y % len(_SCHEDULES)], plan))
 
     def _finish(self, reserved: Reservation, y: int, z: int) -> None:
+        self._used_tokens.add(reserved.job.token)
         if self._subscription is not None and reserved in self._subscription.ready:
             self._subscription.ready.remove(reserved)
         choices: tuple[operations.JobsOperation, ...] = (
@@ -448,6 +480,7 @@ class SimSession:
                 call = RecordedCall(
                     [SESSION_REQUEST, token, request.id], self._world.now_us(), operation=operation
                 )
+                call.hand_back = self._hand_backs.pop((token, request.id), None)
                 self._calls_by_id[token, request.id] = call
                 self.calls.append(call)
         connection.token = token

@@ -53,7 +53,7 @@ def choose_operation(
             )
             return o.DeleteAndPut(random.choice(reserved), [sibling, put][: random.randint(1, 2)])
     if random.random() < 0.3:
-        return _choose_value(random, body)
+        return choose_value(random, body)
     return replace(put, is_follow_up=random.choice((None, True, True, False)))
 
 
@@ -72,7 +72,7 @@ def choose_import(
     return buried
 
 
-def _choose_value(random: Random, body: bytes) -> o.Put:
+def choose_value(random: Random, body: bytes) -> o.Put:
     """Return the put of a framework's result, or of the state of a chord."""
     key = f"{random.choice(('task ', 'task ', 'chord-unlock-'))}{random.randrange(4)}"
     return o.Put(

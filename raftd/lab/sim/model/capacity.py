@@ -180,6 +180,21 @@ def is_needed_by_chord(tube: str, key: str, body: bytes) -> bool:
     return "chord-unlock-" in tube or ("chord-unlock-" in key and body != b"")
 
 
+def find_value_outcome(
+    model: Model, read_ms: int, tube: str, key: str, outcome: str, result: bytes | None
+) -> str:
+    """Return the outcome of a wait for a value, whose client received `outcome` and `result`.
+
+    A value that expires between the latest entry and the read at `read_ms` may be found or not.
+    """
+    for job in find_values(model):
+        is_due = outcome != "done" and job["deadline"] <= read_ms
+        if (job["tube"], job["value"][0]) == (tube, key) and not is_due:
+            is_in_file = result is None and _large_bytes(job["body"])
+            return "done" if result == job["body"] or is_in_file else f"done with {job['body']!r}"
+    return "removed" if (tube, key) in model.evicted_values else "pending"
+
+
 # -- the end of an entry ------------------------------------------------------------------------
 
 
@@ -308,5 +323,7 @@ def _evict(model: Model, share: int) -> None:
         elif kind == 1:
             del model.finished[name]
         else:
-            model.remove(model.jobs[name], "removed")
+            job = model.jobs[name]
+            model.evicted_values.add((job["tube"], job["value"][0]))
+            model.remove(job, "removed")
             model.drop_unused_tubes()

@@ -157,6 +157,8 @@ class Model:
         self.finished: dict[int, tuple[str, int, int, int, bytes, str, int]] = {}
         #: Tube and outcome of each job that has been removed.
         self.endings: dict[int, tuple[str, str]] = {}
+        #: Tube and key of each value that has been evicted.
+        self.evicted_values: set[tuple[str, str]] = set()
         self.inherited: set[int] = set()  # the jobs that ended below feature level 9
         #: The groups by tube (`groups.py`), and the children by parent (`dependencies.py`).
         self.groups: dict[str, dict[str, Any]] = {}
@@ -258,6 +260,8 @@ class Model:
                 )
             case "wait":
                 return tracking.find_outcome(self, *args)
+            case "wait-value":
+                return capacity.find_value_outcome(self, now_ms, *args)
             case "find":
                 return tracking.find_jobs(self, *args)
             case "list-tubes":

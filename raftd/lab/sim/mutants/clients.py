@@ -7,14 +7,22 @@ from typing import Any
 import msgspec
 
 from raftd.client.core.requests import Requests
+from raftd.client.core.reservations import Subscription
+from raftd.client.core.subscriptions import Subscriptions
 from raftd.jobs import reservations
 from raftd.jobs.handlers import requests
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.session import ClientSession, Wait
 from raftd.jobs.sessions import clients
+from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.schema import commands as c
+from raftd.schema import operations as o
 from raftd.wire.client import AttachedHello
+
+_PREFETCHING = Focus(
+    {"session put": 60, "session prefetch": 80, "session start": 30, "session finish": 30}
+)
 
 
 @mutant("replaced connection stays attached", clients, "attach")
@@ -95,3 +103,27 @@ def _detached_session_ends_immediately(original: Any) -> Any:
 @mutant("credit of subscriptions ignored", Wait, "accepts_jobs")
 def _credit_of_subscriptions_ignored(original: Any) -> Any:
     return property(lambda self: not self.is_suspended)
+
+
+@mutant("later job overtakes a handed-back job", Subscriptions, "hand_back", focus=_PREFETCHING)
+def _later_job_overtakes_a_handed_back_job(original: Any) -> Any:
+    def hand_back(
+        self: Subscriptions, subscription: Subscription, concurrency: int, now_s: float
+    ) -> bool:
+        if not original(self, subscription, concurrency, now_s):
+            return False
+        self.set_prefetch(subscription, concurrency, now_s)
+        return True
+
+    return hand_back
+
+
+@mutant("handed-back job uses an attempt", Subscriptions, "_release_ready", focus=_PREFETCHING)
+def _handed_back_job_uses_an_attempt(original: Any) -> Any:
+    def release_ready(self: Subscriptions, subscription: Subscription) -> None:
+        while subscription.ready:
+            key = subscription.ready.popleft().key
+            self.reservations.pop(key, None)
+            self._enqueue(o.Fail([key]))
+
+    return release_ready

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftd.jobs.capacity import values
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.handlers import transitions
 from raftd.jobs.model.job import Job
@@ -14,10 +15,15 @@ from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts, search
 from raftd.jobs.tracking.job_details import DetailsTable
 from raftd.jobs.tracking.outcomes import Endings
+from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import mutant
+from raftd.node.gateway.job_waits import JobWaits
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.schema import operations as o
+
+_VALUES = Focus({"session put value": 40, "session wait for value": 80})
+_EVICTED_VALUES = Focus({"session put": 100, **_VALUES.events}, {"max_memory_bytes": 20_000})
 
 
 @mutant("touch restarts the time limit", transitions, "TRANSITIONS")
@@ -81,6 +87,16 @@ def _ending_of_a_job_not_found(original: Any) -> Any:
 @mutant("wait misses an event", JobEventBuffer, "job_ids")
 def _wait_misses_an_event(original: Any) -> Any:
     return lambda self, begin, end: original(self, begin + 1, end)
+
+
+@mutant("wait misses a stored value", JobWaits, "_find_changed", focus=_VALUES)
+def _wait_misses_a_stored_value(original: Any) -> Any:
+    return lambda self: (id for id in original(self) if isinstance(id, int))
+
+
+@mutant("evicted value is still awaited", values, "was_evicted", focus=_EVICTED_VALUES)
+def _evicted_value_is_still_awaited(original: Any) -> Any:
+    return lambda queue, tube, key: False
 
 
 @mutant("search is case-sensitive", search, "body_contains")
