@@ -303,7 +303,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Number of committed entries that are applied at a time.
     apply_entries: int = 512
 
-    # detection of rolled-back disks (`node/peers/positions.py`)
+    # detection of rolled-back disks (`node/peers/rollback_detection.py`)
     #: Milliseconds between reports of a node's position to its peers.
     position_report_ms: int = 1_000
     #: Milliseconds between writes of the peers' positions. Each write delays the log by two fsyncs.
@@ -316,12 +316,12 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Bytes of unapplied commands at which a gateway starts rejecting puts.
     gateway_bytes: int = 64 << 20
     #: Maximum size of a batch in bytes. A single command may exceed the limit. For the
-    #: number of commands, see `jobs/budget.py`.
+    #: number of commands, see `jobs/step_budget.py`.
     batch_bytes: int = 512 << 10
 
     # loop iterations (about ten milliseconds each, a fifth of the heartbeat interval)
-    #: Budgets for entries, reads and replies in a loop iteration, in steps (`jobs/budget.py`). Work
-    #: that starts within its budget runs to completion, so one full entry ends an iteration.
+    #: Budgets for entries, reads and replies in a loop iteration, in steps (`jobs/step_budget.py`).
+    #: Work that starts within its budget runs to completion, so one full entry ends an iteration.
     apply_steps: int = 15_000
     reads_steps: int = 25_000
     reply_steps: int = 25_000

@@ -59,7 +59,7 @@ PACKAGES = {
 #: Packages that take time, randomness and I/O from their callers.
 PURE = (
     *("raftd.raft", "raftd.jobs", "raftd.schema", "raftd.wire", "raftd.node"),
-    *("raftd.common.histogram", "raftd.common.note", "raftd.moving.records"),
+    *("raftd.common.histogram", "raftd.common.note", "raftd.moving.file_format"),
 )
 IMPURE_MODULES = {
     "os",

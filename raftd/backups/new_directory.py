@@ -21,7 +21,7 @@ from raftd.jobs.snapshot.write import dump
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema.users import Right
 from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.records import ID_BYTES, new_id
+from raftd.storage.segment_format import ID_BYTES, new_id
 from raftd.storage.snapshots import Meta, SnapshotReader, encode, snapshot_path
 from raftd.storage.vote import Identity, VoteFile
 

@@ -16,7 +16,7 @@ from raftd.jobs import reservations
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import StoredBody
 from raftd.jobs.model.job_events import JobEventKind
-from raftd.jobs.policies import enforcement
+from raftd.jobs.policies import removal
 from raftd.limits import LIMITS
 from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.storage.bodies import BodyFile, BodyFileWriter, body_path
@@ -91,7 +91,7 @@ class SavedState(ABC):
         for id in sorted(ids):
             if (job := machine.jobs.get(id)) is not None:
                 reservations.dequeue(machine, job)
-                enforcement.discard(machine, job, JobEventKind.DROPPED)
+                removal.discard(machine, job, JobEventKind.DROPPED)
                 machine.drop_if_unused(job.tube)
         self.missing_ids = ids
         warn(f"{problem}: these jobs are left out")

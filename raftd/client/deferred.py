@@ -39,7 +39,7 @@ from raftd.client.calls.puts import KeyedOptions, PutOptions, Until
 from raftd.client.calls.tracing import ProcessSpan, may_trace, trace_put
 from raftd.client.calls.tubes import KickState, Policies
 from raftd.client.calls.workflows import Successor
-from raftd.client.core.link import log
+from raftd.client.core.connection import log
 from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.drivers.twisted import TwistedDriver, TwistedSubscription, collect, start
 from raftd.client.errors import LostReservation, OutcomeUnknown, Refused, Unreachable

@@ -18,10 +18,10 @@ from raftd.config import Config
 from raftd.daemon.service import RaftdService
 from raftd.errors import ConfigError, StorageError
 from raftd.server.health import HealthFactory
-from raftd.server.membership.newcomer import JoiningNode
+from raftd.server.membership.newcomer_service import JoiningNode
 from raftd.server.network import listen_tcp
 from raftd.server.runtime import systemd
-from raftd.server.runtime.memory_limit import conserve_address_space
+from raftd.server.runtime.available_memory import conserve_address_space
 from raftd.server.runtime.periodic import repeat
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity

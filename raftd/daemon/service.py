@@ -32,19 +32,19 @@ from raftd.node.wall_clock import NO_BOOT_CLOCK, BootClock
 from raftd.schema.commands import Settings
 from raftd.server.auth.authentication import Authentication
 from raftd.server.context import ServerContext
+from raftd.server.event_reporter import EventReporter
 from raftd.server.health import find_unready_reason
 from raftd.server.history_service import HistoryService
 from raftd.server.line import LineServerFactory
-from raftd.server.membership.member import MemberService
+from raftd.server.membership.member_service import MemberService
 from raftd.server.native.protocol import ClientServerFactory
 from raftd.server.network import Network, find_address, is_authenticated_peer
 from raftd.server.peer.dialler import REMOVAL_GRACE_S, Links
 from raftd.server.peer.protocol import PeerFactory, PeerTransport
-from raftd.server.reporter import EventReporter
+from raftd.server.runtime.available_memory import find_memory_limit, scale_buffers
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.disk_thread import DiskThread
 from raftd.server.runtime.garbage_collector import CycleCollector
-from raftd.server.runtime.memory_limit import find_memory_limit, scale_buffers
 from raftd.server.runtime.periodic import repeat
 from raftd.server.runtime.reactor import IterationReactor, Pauses, find_call_soon
 from raftd.server.runtime.snapshot_fork import ForkSnapshotWriter

@@ -11,7 +11,7 @@ exists, its body and its failed attempts describe the task. When the task succee
 deletes the job with a result that contains the same description and the return value.
 
 Read `api.py`, which selects Django's implementation of tasks, and `task.py` for the options of a
-task. `records.py` defines the stored data, which `backend.py` and `worker.py` write and read.
+task. `task_results.py` defines the stored data, which `backend.py` and `worker.py` write and read.
 `transactions.py` supports the option `ENQUEUE_ON_COMMIT`.
 """
 

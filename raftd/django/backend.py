@@ -34,8 +34,8 @@ from raftd.django.api import (
     normalize_json,
     signals,
 )
-from raftd.django.records import TaskCall, TaskRecord, decode, describe_job, encode
 from raftd.django.task import RaftdTask, find_job_options
+from raftd.django.task_results import TaskCall, TaskRecord, decode, describe_job, encode
 from raftd.django.transactions import DeferredResult, call_after_commits, find_transactions
 
 log = logging.getLogger("raftd.django")

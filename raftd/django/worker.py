@@ -17,8 +17,8 @@ from django.db import close_old_connections, reset_queries
 from raftd.client import Job, JobInfo, NotAuthorized, RaftdError
 from raftd.client.calls.puts import mark_puts
 from raftd.django.api import Task, normalize_json, signals
-from raftd.django.records import TaskCall, TaskRecord, decode, encode
 from raftd.django.task import RaftdTaskContext
+from raftd.django.task_results import TaskCall, TaskRecord, decode, encode
 from raftd.work import Bury, Snooze
 from raftd.work.bridge import BridgedJob
 

@@ -20,10 +20,10 @@ Invariants (`docs/reference/rules.md` has the full list):
 Read the files in this order:
 
 1. `model/` and `state.py`: the data.
-2. `machine.py` and `budget.py`: how an entry is applied, and how its work is limited.
+2. `machine.py` and `step_budget.py`: how an entry is applied, and how its work is limited.
 3. `handlers/`, `placement.py` and `reservations.py`: the transitions of a job.
 4. `capacity/`, `sessions/`, `policies/`, `tracking/`, `workflows/` and `auth/`: the limits and the
    features.
-5. `queries.py`, `snapshot/`, `bodies.py` and `containers/`: reads, snapshots, the locations of
-   bodies, and data structures.
+5. `queries.py`, `snapshot/`, `body_locations.py` and `containers/`: reads, snapshots, the locations
+   of bodies, and data structures.
 """

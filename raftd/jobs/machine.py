@@ -2,7 +2,7 @@
 
 Before executing its own commands, an entry resumes work left over from earlier entries: it
 dispatches jobs to waiting sessions, fires due timers, and closes sessions. All effects occur at the
-entry's timestamp. Work per entry is limited (`budget.py`); if any remains, the leader appends
+entry's timestamp. Work per entry is limited (`step_budget.py`); if any remains, the leader appends
 another entry.
 """
 
@@ -15,22 +15,22 @@ from typing import cast
 import msgspec
 
 from raftd.jobs import placement, reservations
-from raftd.jobs.capacity import upkeep, values
-from raftd.jobs.capacity.space import Space
+from raftd.jobs.capacity import framework_results, kept_data_eviction, restrictions
+from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.handlers import (
     cancel_and_progress,
     damaged_bodies,
-    parents,
-    requests,
-    runs,
+    operation_table,
+    parent_closing,
+    put_runs,
+    request_deduplication,
     schedules,
-    transitions,
     tube_operations,
 )
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import GatewayState
-from raftd.jobs.policies import enforcement
+from raftd.jobs.policies import job_expiry, retries
 from raftd.jobs.sessions import clients, connections, subscriptions, waits
 from raftd.jobs.snapshot.disposal import clear_in_steps
 from raftd.jobs.snapshot.write import dump
@@ -95,7 +95,7 @@ class StateMachine(Queue):
         if self.workflows.unblocked:
             reservations.dispatch_unblocked(self)
         if self.level >= VERSION_0_4_LEVEL:
-            upkeep.end_entry(self, kept_bytes)
+            kept_data_eviction.end_entry(self, kept_bytes)
         counts = self.counts
         queued = counts.ready + counts.blocked + counts.delayed + counts.buried
         assert queued + counts.reserved == self.jobs.count, "each job is in one state (I17, I24)"
@@ -117,9 +117,9 @@ class StateMachine(Queue):
             case c.Settings() as settings:
                 self.settings, self.settings_index = settings, self.applied_index
             case c.DiskSpace() as disk:
-                upkeep.set_disk_space(self, disk)
+                restrictions.set_disk_space(self, disk)
             case c.MemoryLimit() as limit:
-                upkeep.set_memory_limit(self, limit)
+                restrictions.set_memory_limit(self, limit)
             case c.LowMemory() as low_memory if self.level < VERSION_0_4_LEVEL:
                 self.low_memory = low_memory
             case c.Evict(keys, results) if self.level < VERSION_0_4_LEVEL:
@@ -127,7 +127,7 @@ class StateMachine(Queue):
                 self.policies.finished.evict(results)
             case c.Features(level):
                 if self.level < VERSION_0_4_LEVEL <= level:
-                    values.start_conversion(self)
+                    framework_results.start_conversion(self)
                     self.tracking.endings.set_aside()
                 self.level = max(self.level, level)
             case c.Tick() as tick:
@@ -150,10 +150,10 @@ class StateMachine(Queue):
         if batch.seq != gateway.seq + 1:
             return True
         gateway.seq = batch.seq
-        command_count, table, replies = 0, transitions.TRANSITIONS, self.replies
+        command_count, table, replies = 0, operation_table.TRANSITIONS, self.replies
         commands: Iterable[c.Command] = batch.commands
-        if len(batch.commands) >= runs.MIN_RUN:
-            commands = runs.apply_runs(self, gateway, batch.commands)
+        if len(batch.commands) >= put_runs.MIN_RUN:
+            commands = put_runs.apply_runs(self, gateway, batch.commands)
         for command in commands:
             row = table.get(type(command))
             if row is None:
@@ -162,7 +162,7 @@ class StateMachine(Queue):
                     continue
                 if type(command) is c.SessionRequest:
                     command_count += 1
-                    requests.apply_request(self, gateway, command)
+                    request_deduplication.apply_request(self, gateway, command)
                     continue
                 if type(command) is c.SetAside:
                     command_count += 1
@@ -181,7 +181,7 @@ class StateMachine(Queue):
                 reservations.end_wait(self, session)
                 replies.append((node, number, r.TimedOut()))
             if row is None or self.access.is_enabled:
-                reply = transitions.apply_command(self, session, command)
+                reply = operation_table.apply_command(self, session, command)
             else:
                 reply = row[0](self, session, command)
             if reply is not None:
@@ -239,7 +239,7 @@ class StateMachine(Queue):
         self.is_disk_space_low = False
         self.low_memory = c.LowMemory(False)
         self.space = Space()
-        upkeep.restore(self)
+        kept_data_eviction.restore(self)
 
     def clear_in_steps(self) -> Iterator[None]:
         """Clear the state incrementally after it has been replaced."""
@@ -294,10 +294,10 @@ def fire(queue: Queue, timer: Timer) -> None:
         if is_failure:
             worker = attempts.find_worker(queue, job)
             attempts.record_failure(queue, job, worker, "the time to run expired")
-            enforcement.job_failed(queue, job, 0, JobEventKind.TIMED_OUT, None)
+            retries.job_failed(queue, job, 0, JobEventKind.TIMED_OUT, None)
         else:
             queue.edit_activity(job).releases += 1
-            enforcement.requeue(queue, job, 0, JobEventKind.TIMED_OUT, None)
+            retries.requeue(queue, job, 0, JobEventKind.TIMED_OUT, None)
     elif kind is Kind.TIME_LIMIT:
         cancel_and_progress.time_limit_expired(queue, queue.jobs[cast(int, id)])
     elif kind is Kind.PAUSE:
@@ -311,14 +311,14 @@ def fire(queue: Queue, timer: Timer) -> None:
     elif kind is Kind.DETACHED:
         clients.end_session(queue, queue.clients.sessions[cast(int, id)])
     elif kind is Kind.RATE:
-        enforcement.resume_tube(queue, queue.tubes[cast(str, id)])
+        reservations.resume_tube(queue, queue.tubes[cast(str, id)])
     elif kind is Kind.UNUSED:
         tube_operations.lease_timed_out(queue, queue.tubes[cast(str, id)])
     elif kind is Kind.PARENT:
-        parents.timer_fired(queue, cast(int, id))
+        parent_closing.timer_fired(queue, cast(int, id))
     elif kind is Kind.GROUP_RULES:
         groups.update_next_group(queue, queue.tubes[cast(str, id)])
     elif kind is Kind.EXPIRE:
-        enforcement.ttl_expired(queue, queue.jobs[cast(int, id)])
+        job_expiry.ttl_expired(queue, queue.jobs[cast(int, id)])
     else:
         connections.wait_timed_out(queue, timer, cast(tuple[int, int, int], id))

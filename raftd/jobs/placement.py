@@ -22,10 +22,10 @@ from raftd.jobs.model.job import (
 )
 from raftd.jobs.model.job_events import JobEventKind, RunSessions
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import records
+from raftd.jobs.policies import records, unique_keys
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.outcomes import Ending
-from raftd.jobs.workflows import dependencies, groups
+from raftd.jobs.workflows import groups, parents_and_replacements
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema import commands as c
 from raftd.schema.levels import REPLAYS_LEVEL, VERSION_0_3_LEVEL
@@ -80,7 +80,7 @@ def make_buried(queue: Queue, job: Job, event: JobEventKind, session: SessionKey
     job.tube.buried.add((key, job.id))
     queue.counts.buried += 1
     groups.job_stopped(queue, job)
-    dependencies.count_buried(queue, job, 1)
+    parents_and_replacements.count_buried(queue, job, 1)
     queue.on_job_event(event, job, session)
     reservations.reservation_ended(queue, job.tube)
 
@@ -122,7 +122,7 @@ def remove(
     if outcome and (
         workflows.parent_ids.count or workflows.parents.count or workflows.replacements
     ):
-        dependencies.job_removed(queue, job, outcome)
+        parents_and_replacements.job_removed(queue, job, outcome)
     del queue.jobs[id]
     if job.activity is not NO_ACTIVITY:
         queue.activities -= 1
@@ -258,13 +258,13 @@ def _apply_options(queue: Queue, job: Job, put: Put) -> None:
     if put.ttl_ms:
         records.set_ttl(queue, job, put.ttl_ms)
     if put.unique is not None:
-        records.set_unique_key(queue, job, put.unique)
+        unique_keys.set_unique_key(queue, job, put.unique)
     if put.group:
         groups.join(queue, job, put.group)
     if put.parent:
-        dependencies.add_child(queue, job, put.parent)
+        parents_and_replacements.add_child(queue, job, put.parent)
     if put.open_ms:
-        dependencies.open_parent(queue, job, put.open_ms)
+        parents_and_replacements.open_parent(queue, job, put.open_ms)
 
 
 def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
@@ -282,6 +282,6 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
     if put.group:
         groups.rejoin(queue, job, put.group)
     if put.parent:
-        dependencies.restore_child(queue, job, put.parent)
+        parents_and_replacements.restore_child(queue, job, put.parent)
     records.start_ttl(queue, job, put.expires_ms)
     make_ready(queue, job, JobEventKind.RESTORED, session)

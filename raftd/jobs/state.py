@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 
 from raftd.jobs.auth.users import Access
-from raftd.jobs.bodies import Bodies
-from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
+from raftd.jobs.body_locations import Bodies
 from raftd.jobs.capacity import sizes
-from raftd.jobs.capacity.kept import Kept
-from raftd.jobs.capacity.space import Space, Usage
+from raftd.jobs.capacity.allowances import Space, Usage
+from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.containers.id_table import IdTable
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.schedule_table import Schedules
@@ -29,9 +28,10 @@ from raftd.jobs.model.session import (
     GatewayState,
 )
 from raftd.jobs.model.tube import Counts, Tube
-from raftd.jobs.policies.results import FinishedJobs
+from raftd.jobs.policies.retained_results import FinishedJobs
+from raftd.jobs.step_budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
 from raftd.jobs.tracking.job_details import Tracking
-from raftd.jobs.workflows.state import Workflows
+from raftd.jobs.workflows.tables import Workflows
 from raftd.limits import MAX_ERROR_LENGTH, MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.schema import replies as r
 from raftd.schema.commands import LowMemory, Settings
@@ -128,7 +128,8 @@ class Queue:
         #: (`Access.identity`, "" without authentication).
         self.declarations: dict[str, str] = {}
         self.space = Space()
-        #: Derived from the state after each entry, since feature level 9 (`capacity/upkeep.py`).
+        #: Derived from the state after each entry, since feature level 9
+        #: (`capacity/kept_data_eviction.py`).
         self.usage = Usage()
         self.upkeep_due_ms: int | None = None
         self.kept = Kept()
@@ -249,6 +250,13 @@ class Queue:
     def policy_record(self, job: Job) -> PolicyRecord:
         """Return the job's policy record. The caller must not modify it."""
         return self.policies.policy_records.get(job.id) or NO_POLICY_RECORD
+
+    def edit_policy_record(self, job: Job) -> PolicyRecord:
+        """Return the job's policy record for a change. Create it if the job has none."""
+        record = self.policies.policy_records.get(job.id)
+        if record is None:
+            record = self.policies.policy_records[job.id] = PolicyRecord()
+        return record
 
     def attempts(self, job: Job) -> int:
         """Return the number of failed attempts since the last reset."""

@@ -14,7 +14,7 @@ Invariants:
 
 Read the files in this order:
 
-1. `records.py`: the lines of a file, without I/O.
+1. `file_format.py`: the lines of a file, without I/O.
 2. `checkpoint.py`: the storing of batches.
 3. `export.py` and `file_import.py`: writing and reading a file.
 4. `beanstalkd.py` and `beanstalkd_import.py`: the connection to beanstalkd, and moving its jobs.

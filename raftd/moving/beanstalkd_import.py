@@ -32,7 +32,7 @@ from raftd.moving.checkpoint import (
     Checkpoint,
     pause_tube,
 )
-from raftd.moving.records import MAX_TIME_S, JobLine
+from raftd.moving.file_format import MAX_TIME_S, JobLine
 from raftd.moving.tally import MoveTally, describe_count
 
 _MOVABLE = ("ready", "delayed", "buried")

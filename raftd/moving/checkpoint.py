@@ -17,7 +17,7 @@ from raftd.client.calls import workflows
 from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, TooLarge, TubeFull
 from raftd.client.results import JobInfo
 from raftd.errors import RaftdError
-from raftd.moving.records import JobLine
+from raftd.moving.file_format import JobLine
 from raftd.schema import replies as r
 from raftd.schema.operations import NewJob, Put
 

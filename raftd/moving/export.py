@@ -10,7 +10,7 @@ from raftd.client.blocking import Client
 from raftd.client.results import JobInfo, Stats
 from raftd.errors import CommandRefused
 from raftd.moving.checkpoint import CHECKPOINT_TUBE_PREFIX
-from raftd.moving.records import MAX_TIME_S, JobLine, TubeLine
+from raftd.moving.file_format import MAX_TIME_S, JobLine, TubeLine
 from raftd.moving.tally import MoveTally
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 from raftd.wire.policy_document import PolicyDocument

@@ -25,7 +25,7 @@ from raftd.moving.checkpoint import (
     pause_tube,
     to_put,
 )
-from raftd.moving.records import MAX_LINE_BYTES, JobLine, TubeLine, decode_line
+from raftd.moving.file_format import MAX_LINE_BYTES, JobLine, TubeLine, decode_line
 from raftd.moving.tally import MoveTally, describe_count
 from raftd.wire.policy_document import PolicyDocument
 from raftd.wire.validation import MAX_POLICIES_PER_OPERATION

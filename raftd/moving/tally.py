@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from raftd.moving.records import JobLine
+from raftd.moving.file_format import JobLine
 
 
 def describe_count(count: int, noun: str = "job") -> str:

@@ -14,6 +14,7 @@ from raftd.node.request_numbers import generate_request_numbers
 from raftd.raft.admin_results import DONE, AdminOutcome, AdminRefused, AdminResult
 from raftd.raft.core import Raft
 from raftd.raft.membership import add_learner, promote, remove
+from raftd.raft.membership_changes import Change
 from raftd.raft.messages import (
     AddMember,
     Admin,
@@ -23,7 +24,6 @@ from raftd.raft.messages import (
     RemoveMember,
     TransferLeadership,
 )
-from raftd.raft.reconfigure import Change
 
 #: Ticks to wait for a reply from a leader that has been replaced.
 OLD_LEADER_REPLY_TICKS = 100
@@ -130,7 +130,8 @@ class Administration:
                         lambda configuration: add_learner(configuration, node, address), on_result
                     )
                 case PromoteMember(node=node):
-                    is_caught_up = self._raft.leadership.is_caught_up(node)
+                    replication = self._raft.replication
+                    is_caught_up = replication is not None and replication.is_caught_up(node)
                     self._change(
                         lambda configuration: promote(configuration, node, is_caught_up), on_result
                     )
@@ -169,7 +170,7 @@ class Administration:
         self._transfer = (target, on_result, self._raft.tick_count + ADMIN_TIMEOUT_TICKS)
 
     def _change(self, make: Change, on_result: OnResult) -> None:
-        self._changes.append((self._raft.term, self._raft.leadership.change(make), on_result))
+        self._changes.append((self._raft.term, self._raft.changes.change(make), on_result))
 
     def poll(self) -> None:
         """Report the results of finished requests. Called once in each loop iteration."""

@@ -17,9 +17,9 @@ from typing import TypeVar, cast
 from raftd.errors import Retired
 from raftd.limits import MAX_APPLY_BYTES
 from raftd.node.admin import Administration, OnResult
-from raftd.node.bodies.copies import BodyCopies
+from raftd.node.bodies.fetch_from_peer import BodyCopies
+from raftd.node.bodies.held_replies import HeldReplies
 from raftd.node.bodies.reader import BodyReader
-from raftd.node.bodies.replies import HeldReplies
 from raftd.node.bodies.scrub import Scrub
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment, Observer, Transport
@@ -28,15 +28,15 @@ from raftd.node.leader.forwards import ForwardProposals
 from raftd.node.leader.proposals import LeaderProposals, can_propose
 from raftd.node.leader.schedules import ScheduleProposals
 from raftd.node.leader.timers import TimerProposals
+from raftd.node.linearizable_reads import Reads
 from raftd.node.monitoring.catch_up import CatchUp
 from raftd.node.monitoring.member_events import MemberEvents
 from raftd.node.monitoring.memory_use import MemoryMonitor
 from raftd.node.monitoring.peer_status import Statuses
 from raftd.node.monitoring.settings_drift import SettingsCheck
 from raftd.node.peers.admission import Admission
-from raftd.node.peers.levels import FeatureLevels
-from raftd.node.peers.positions import Positions
-from raftd.node.reads import Reads
+from raftd.node.peers.feature_levels import FeatureLevels
+from raftd.node.peers.rollback_detection import Positions
 from raftd.node.replica import Replica
 from raftd.node.snapshots.backups import OnBackup
 from raftd.node.snapshots.compaction import FREE_SPACE_TICKS, Compaction

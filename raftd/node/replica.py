@@ -8,7 +8,7 @@ from functools import partial
 from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level
-from raftd.node.bodies.replies import HeldReplies
+from raftd.node.bodies.held_replies import HeldReplies
 from raftd.node.environment import Observer
 from raftd.node.state import NodeState
 from raftd.raft.membership import decode

@@ -7,11 +7,11 @@ from random import Random
 
 from raftd.common.histogram import Histogram
 from raftd.errors import CorruptionError
-from raftd.jobs.budget import LoopBudgets
-from raftd.jobs.capacity import values
+from raftd.jobs.capacity import framework_results
 from raftd.jobs.capacity.memory_estimate import estimate_bytes
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level, load
+from raftd.jobs.step_budget import LoopBudgets
 from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES, MAX_OLD_RESULT_BYTES
 from raftd.node.config import NodeConfig
 from raftd.node.gateway.batches import Gateway
@@ -87,7 +87,7 @@ class NodeState:
         if self.machine.level < VERSION_0_4_LEVEL:
             return False
         if isinstance(put, operations.Put):
-            if put.unique is not None and values.is_value(put):
+            if put.unique is not None and framework_results.is_value(put):
                 return True
             if put.is_follow_up is not None:
                 return put.is_follow_up

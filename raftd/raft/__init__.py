@@ -23,6 +23,7 @@ Read the files in this order:
 2. `state.py`, `log.py` and `disk.py`: the state that all roles share.
 3. `core.py`, which dispatches each input to `election.py`, `follower.py` or `leader.py`.
 4. `replication.py`, `progress.py` and `quorum.py`: how an entry is committed.
-5. `membership.py`, `reconfigure.py` and `admin_results.py`: changes of members and leaders.
-6. `reads.py` and `logtime.py`: linearizable reads and the replicated clock.
+5. `membership.py`, `membership_changes.py`, `leadership_transfer.py` and `admin_results.py`:
+   changes of members and leaders.
+6. `logtime.py`: the replicated clock.
 """

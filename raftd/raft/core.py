@@ -28,8 +28,10 @@ from raftd.limits import MAX_APPLY_BYTES
 from raftd.raft.election import Election
 from raftd.raft.follower import Follower
 from raftd.raft.leader import Leader
+from raftd.raft.leadership_transfer import Leadership
 from raftd.raft.log import Log
 from raftd.raft.membership import Membership, encode
+from raftd.raft.membership_changes import MembershipChanges
 from raftd.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -50,7 +52,6 @@ from raftd.raft.messages import (
 )
 from raftd.raft.progress import Progress
 from raftd.raft.ready import Base, EntriesFetch, HardState, Persist, ReadState, Ready, Role
-from raftd.raft.reconfigure import Leadership
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftConfig, RaftState
 
@@ -114,13 +115,17 @@ class Raft(RaftState):
 
     @property
     def leadership(self) -> Leadership:
-        """The handler for leadership transfers and membership changes.
-
-        Raises NotLeader if this node is not the leader.
-        """
+        """The handler for leadership transfers. Raises NotLeader on other nodes."""
         if self._leader is None:
             raise NotLeader(self.leader)
         return self._leader.leadership
+
+    @property
+    def changes(self) -> MembershipChanges:
+        """The handler for membership changes. Raises NotLeader on other nodes."""
+        if self._leader is None:
+            raise NotLeader(self.leader)
+        return self._leader.changes
 
     @property
     def is_transferring(self) -> bool:

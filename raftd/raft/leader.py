@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Mapping, Sequence
 
 from raftd.errors import Overloaded
 from raftd.limits import TICK_MS
+from raftd.raft.leadership_transfer import Leadership
+from raftd.raft.membership_changes import MembershipChanges
 from raftd.raft.messages import (
     ENTRY_OVERHEAD_BYTES,
     AppendEntriesReply,
@@ -15,12 +18,67 @@ from raftd.raft.messages import (
     ReadIndexReply,
     total_bytes,
 )
-from raftd.raft.quorum import has_majority, majority_value
-from raftd.raft.reads import PendingReads
+from raftd.raft.quorum import VoterSets, has_majority, majority_value
 from raftd.raft.ready import ReadState, Role
-from raftd.raft.reconfigure import Leadership
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftState
+
+
+class PendingReads:
+    """Reads waiting for their round to be confirmed (ReadIndex, thesis §6.4).
+
+    A read records the current commit index. It may be served at that index once a majority confirms
+    that this node was still the leader after the read was requested.
+
+    Confirmations are counted in rounds. Every AppendEntries contains the current round number,
+    which the reply echoes. The number only increases, so a late reply cannot confirm a newer read
+    (R21). A follower's request counts as its confirmation, so with three voters it needs no round
+    (`Leader.read_index_received`). There are no leases: reads do not depend on clocks (R22). With a
+    lease, a deposed leader whose clock was slow or paused would serve stale reads.
+
+    `requester` is a node id.
+    """
+
+    def __init__(self) -> None:
+        self.round = 0
+        #: Number of unconfirmed reads.
+        self.count = 0
+        # (requester, context)
+        self._unsent: list[tuple[int, int]] = []
+        # (round, index, requester, context)
+        self._waiting: deque[tuple[int, int, int, int]] = deque()
+
+    def add(self, requester: int, context: int) -> None:
+        self._unsent.append((requester, context))
+        self.count += 1
+
+    def start_round(self, commit_index: int) -> bool:
+        """Start a round for all new reads. Return whether there are any."""
+        if not self._unsent:
+            return False
+        self.round += 1
+        self._waiting.extend(
+            (self.round, commit_index, requester, context) for requester, context in self._unsent
+        )
+        self._unsent.clear()
+        return True
+
+    def take_confirmed(
+        self, voter_sets: VoterSets, rounds: Mapping[int, int]
+    ) -> list[tuple[int, int, int]]:
+        """Remove and return the reads whose round has been confirmed by a majority.
+
+        Each item is (requester, context, index).
+        """
+        if not self._waiting:
+            return []
+        confirmed = majority_value(voter_sets, rounds)
+        done = []
+        while self._waiting and self._waiting[0][0] <= confirmed:
+            _, index, requester, context = self._waiting.popleft()
+            done.append((requester, context, index))
+        self.count -= len(done)
+        return done
 
 
 class Leader:
@@ -29,7 +87,8 @@ class Leader:
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
         self.replication = Replication(raft)
-        self.leadership = Leadership(raft, self.replication, self.append)
+        self.leadership = Leadership(raft, self.replication)
+        self.changes = MembershipChanges(raft, self.replication, self.leadership, self.append)
         self.reads = PendingReads()
         #: Size of the entries that this leader has appended and not yet committed.
         self.uncommitted_bytes = 0
@@ -121,7 +180,8 @@ class Leader:
             self._heartbeat_elapsed_ticks = 0
             self._heartbeat_sent_ms = raft.now_ms
             self.replication.schedule_messages(self.replication.progress)
-            self.leadership.heartbeat_sent()
+            self.changes.heartbeat_sent()
+            self.replication.heartbeat_sent()
 
     # -- replies and commits ------------------------------------------------------------------
 
@@ -185,17 +245,16 @@ class Leader:
             self.uncommitted_bytes -= total_bytes(committed)
         assert self.uncommitted_bytes >= 0, "only entries of this term are counted (R19)"
         raft.clear_uncertain_tail()
-        self.leadership.commit_advanced()
+        self.changes.commit_advanced()
 
     # -- output -------------------------------------------------------------------------------
 
     def has_work(self) -> bool:
         """Return whether `advance` may have an effect."""
-        leadership = self.leadership
         return bool(
             self.reads.count
-            or leadership.transfer_target
-            or leadership.must_step_down
+            or self.leadership.transfer_target
+            or self.changes.must_step_down
             or self.replication.has_work()
         )
 
@@ -210,7 +269,7 @@ class Leader:
         if self.leadership.transfer_target:
             self.leadership.advance_transfer()
         replication.replicate(self.reads.round)
-        if self.leadership.must_step_down:
+        if self.changes.must_step_down:
             raft.become(Role.FOLLOWER, 0, "this node is no longer a voter")
 
     def _release_reads(self) -> None:

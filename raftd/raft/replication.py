@@ -30,6 +30,8 @@ class Replication:
         self.progress: dict[int, Progress] = {}
         # Removed peers, with the tick at which the leader stops sending to them.
         self._removed_peers: dict[int, int] = {}
+        # Commit index at the previous heartbeat.
+        self._previous_commit_index = 0
         self.configuration_changed()
 
     def configuration_changed(self) -> None:
@@ -46,6 +48,41 @@ class Replication:
         for peer in self.progress:
             if peer not in peers:
                 self._removed_peers.setdefault(peer, raft.tick_count + 2 * raft.election_ticks)
+
+    # -- followers ----------------------------------------------------------------------------
+
+    def is_active(self, peer: int) -> bool:
+        """Return whether `peer` has replied within the election timeout."""
+        raft, progress = self._raft, self.progress.get(peer)
+        return (
+            progress is not None
+            and progress.last_active_tick is not None
+            and raft.tick_count - progress.last_active_tick < raft.election_ticks
+        )
+
+    def is_caught_up(self, peer: int) -> bool:
+        """Return whether `peer` has all entries that were committed at the previous heartbeat."""
+        progress = self.progress.get(peer)
+        return progress is not None and 0 < self._previous_commit_index <= progress.match_index
+
+    def heartbeat_sent(self) -> None:
+        self._previous_commit_index = self._log.commit_index
+
+    @property
+    def min_needed_index(self) -> int:
+        """The index after which log entries must be retained for active followers.
+
+        This is the lowest index of the snapshots that are being sent to them, or the last index of
+        the log if no snapshot is being sent.
+        """
+        transfers = [
+            progress.transfer.snapshot.index
+            for peer, progress in self.progress.items()
+            if progress.transfer is not None
+            and self.is_active(peer)
+            and not progress.is_snapshot_refused
+        ]
+        return min(transfers, default=self._raft.log.last_index)
 
     # -- sending ------------------------------------------------------------------------------
 

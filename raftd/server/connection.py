@@ -25,7 +25,7 @@ from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.auth.authentication import Authentication
-from raftd.server.auth.permissions import Permissions, is_login_valid
+from raftd.server.auth.read_permissions import Permissions, is_login_valid
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
 from raftd.server.runtime.sockets import is_secure, tune, unsent, write_immediately

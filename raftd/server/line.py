@@ -12,16 +12,16 @@ from twisted.python.failure import Failure
 
 from raftd.common.clock import Clock
 from raftd.jobs import queries as q
-from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
+from raftd.jobs.step_budget import LONG_REPLY_STEPS
 from raftd.node.gateway.ordered_channel import Done, scan_nothing, size_of
 from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.levels import VERSION_0_3_LEVEL, required_level
 from raftd.schema.users import Login
-from raftd.server.auth.permissions import (
+from raftd.server.auth.read_permissions import (
     PermissionsGetter,
     estimate_scan_steps,
     filter_unreadable,

@@ -20,7 +20,7 @@ Invariants:
 - A failed write to the log or the vote file is never retried: the process exits (R17).
 
 Read `filesystem.py` and `disk_worker.py` for the interfaces to disks and threads. Continue with the
-four kinds of files: `records.py` and `log.py`, `vote.py`, `snapshots.py` and `bodies.py`.
+four kinds of files: `segment_format.py` and `log.py`, `vote.py`, `snapshots.py` and `bodies.py`.
 `incoming_snapshot.py` receives the leader's snapshot. `store.py` orders the writes, and
 `consistency.py` checks the files against each other. `inspect.py` serves the offline tools, and
 `slot_directories.py` serves automatic membership.

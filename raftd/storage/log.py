@@ -31,7 +31,7 @@ from raftd.storage.filesystem import (
     remove_if_exists,
     write_and_sync,
 )
-from raftd.storage.records import (
+from raftd.storage.segment_format import (
     ID_BYTES,
     SEGMENT_HEADER_BYTES,
     Damage,
@@ -493,7 +493,7 @@ class SegmentedLog:
         extra_bytes = min(max(self._written // 4, _MIN_PREALLOCATED_BYTES), _MAX_PREALLOCATED_BYTES)
         if batch_bytes < extra_bytes and self.can_preallocate:
             self._file_bytes = self._written + extra_bytes
-            # A sector-aligned file size identifies a preallocated file (`records.py`).
+            # A sector-aligned file size identifies a preallocated file (`segment_format.py`).
             self._file_bytes += -self._file_bytes % SECTOR_BYTES
             file.write(self._written, bytes(self._file_bytes - self._written))
 

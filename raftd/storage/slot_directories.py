@@ -15,7 +15,7 @@ from random import Random
 from raftd.common.addresses import SLOTS
 from raftd.errors import ADVICE, CorruptionError, StorageError
 from raftd.storage.filesystem import FileSystem, RealFileSystem
-from raftd.storage.records import new_id
+from raftd.storage.segment_format import new_id
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
 
 _REMOVED_MARK = "removed"

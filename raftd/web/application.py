@@ -16,13 +16,13 @@ from raftd.node.node import Node
 from raftd.server.auth.authentication import Authentication
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
-from raftd.server.reporter import EventReporter
+from raftd.server.event_reporter import EventReporter
 from raftd.server.runtime.periodic import repeat
 from raftd.server.stats import own_status
 from raftd.web.auth.authenticate import RequestAuthenticator
 from raftd.web.auth.cookies import BrowserSessions
 from raftd.web.auth.csrf import host_name
-from raftd.web.dashboard.attention import Attention
+from raftd.web.dashboard.attention_list import Attention
 from raftd.web.dashboard.static import DashboardFiles, find_dashboard_origins
 from raftd.web.dashboard.summary import Summary
 from raftd.web.events import Events

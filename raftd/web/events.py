@@ -16,7 +16,7 @@ from twisted.internet import task
 from raftd.common.clock import Clock
 from raftd.node.monitoring.job_events import JobEvent
 from raftd.node.node import Node
-from raftd.server.reporter import EventReporter
+from raftd.server.event_reporter import EventReporter
 from raftd.web.http.routing import BadRequest, read_query, route
 from raftd.web.http.site import HttpRequest
 from raftd.web.http.sse import Subscriber, check_stream_request, encode_event

@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 
 from raftd.common.clock import Clock
 from raftd.node.node import Node
-from raftd.server.auth.permissions import Permissions, can_read_everything
+from raftd.server.auth.read_permissions import Permissions, can_read_everything
 from raftd.server.auth.refusals import READ_ALL, explain
 from raftd.server.context import ServerContext
 from raftd.server.health import find_unready_reason

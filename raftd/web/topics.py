@@ -24,7 +24,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
-from raftd.server.auth.permissions import (
+from raftd.server.auth.read_permissions import (
     can_read_everything,
     estimate_scan_steps,
     filter_unreadable,

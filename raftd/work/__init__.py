@@ -20,9 +20,9 @@ Invariants:
 - A return value that cannot be stored does not fail the job.
 - A stopping worker releases unfinished jobs without counting a failed attempt.
 
-Read `options.py` and `outcome.py`, then `threads.py` or `tasks.py`, which run ordinary and
-`async def` functions, and `abandoned.py` for functions that do not return. `commands/` runs a
-program for each job. `supervisor.py` supervises worker processes (`child.py`) through their
+Read `options.py` and `outcome.py`, then `thread_worker.py` or `async_worker.py`, which run ordinary
+and `async def` functions, and `stuck_calls.py` for functions that do not return. `commands/` runs a
+program for each job. `supervisor.py` supervises worker processes (`child_process.py`) through their
 `heartbeat.py`; `signals.py` and `recycling.py` stop them. `reserving/` decides how many jobs to
 prefetch, and when a burst ends. `startup/` starts a worker from a command line.
 """

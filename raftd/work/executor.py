@@ -9,8 +9,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from raftd.work.abandoned import MAX_ABANDONED
 from raftd.work.outcome import Attempt
+from raftd.work.stuck_calls import MAX_ABANDONED
 
 T = TypeVar("T")
 

@@ -13,11 +13,17 @@ from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from raftd.work.abandoned import STUCK_STATUS
-from raftd.work.child import DUMP_SIGNAL, EXIT_TIMEOUT_S, die_with_parent, run_child, write_error
+from raftd.work.child_process import (
+    DUMP_SIGNAL,
+    EXIT_TIMEOUT_S,
+    die_with_parent,
+    run_child,
+    write_error,
+)
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import WorkOptions
 from raftd.work.signals import STOP_SIGNALS, accept_stop_requests, signal_name
+from raftd.work.stuck_calls import STUCK_STATUS
 
 #: Time in seconds before a failed worker process is restarted.
 _RESTART_DELAY_S = 1.0

@@ -29,7 +29,7 @@ from raftd.schema.policy import Policy, PolicyChange
 from raftd.server.auth.authentication import Authentication
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
-from raftd.server.reporter import EventReporter
+from raftd.server.event_reporter import EventReporter
 from raftd.server.runtime.periodic import repeat
 from raftd.server.stats import own_status
 from raftd.web.application import WebApplication

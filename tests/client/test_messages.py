@@ -13,7 +13,7 @@ import pytest
 from raftd.client import Backoff, PolicyDocument, Refused, Retry, ScheduleDocument
 from raftd.client.admin_connection import AdminConnection
 from raftd.client.calls import schedules, tubes
-from raftd.client.core.link import Link
+from raftd.client.core.connection import Link
 from raftd.client.credentials import CredentialFiles
 from raftd.errors import NodeUnreachable
 from raftd.wire.client import SessionHello

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.cli.support.values import parse_endpoint
+from raftd.cli.support.argument_types import parse_endpoint
 from raftd.client.url import parse_addresses
 from raftd.common.addresses import format_address, parse_address
 from raftd.config import check

@@ -9,7 +9,7 @@ import pytest
 
 from raftd.backups.encryption import encrypt
 from raftd.cli.backups.passphrase import read_passphrase
-from raftd.cli.support.values import read_secret
+from raftd.cli.support.argument_types import read_secret
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.common.textfile import TextFileError, read_lines, read_text
 from raftd.config import load

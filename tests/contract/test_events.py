@@ -9,7 +9,7 @@ from raftd.common.note import Note
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Role, RoleChange
 from raftd.server.context import ServerContext
-from raftd.server.reporter import EventReporter
+from raftd.server.event_reporter import EventReporter
 from raftd.web.v1.router import OTHER_ROUTES
 
 (EVENTS,) = (route.events for route in OTHER_ROUTES if route.path == "/events")

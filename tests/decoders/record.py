@@ -20,7 +20,7 @@ from twisted.internet.threads import blockingCallFromThread
 
 from raftd.client import Successor
 from raftd.client.blocking import Client
-from raftd.client.core.session import Core
+from raftd.client.core.core import Core
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.write import dump
 from raftd.lab.chaos.proxy import ProxyLink
@@ -30,7 +30,7 @@ from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.raft.messages import Configuration, EntryKind
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.log import SegmentedLog
-from raftd.storage.records import ID_BYTES
+from raftd.storage.segment_format import ID_BYTES
 from raftd.storage.snapshots import Meta, encode
 from raftd.testing.local_cluster import wait_for
 from tests.decoders.mutate import CORPUS

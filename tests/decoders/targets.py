@@ -11,7 +11,7 @@ from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.limits import MAX_FRAME_BYTES, MAX_JOB_BYTES
 from raftd.schema import commands
 from raftd.storage.log import SegmentedLog
-from raftd.storage.records import ID_BYTES
+from raftd.storage.segment_format import ID_BYTES
 from raftd.storage.snapshots import SnapshotReader
 from raftd.storage.vote import decode_slot
 from raftd.wire import client, line, peer

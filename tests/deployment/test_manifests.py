@@ -12,7 +12,7 @@ import yaml
 from raftd.cli.main import main
 from raftd.config import LISTENERS, load
 from raftd.limits import LIMITS
-from raftd.server.runtime.memory_limit import scale_buffers
+from raftd.server.runtime.available_memory import scale_buffers
 from tests.paths import ROOT
 
 CONF = ROOT / "conf"

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from raftd.client import Client
 from raftd.client.brokers.support import shared_client
-from raftd.client.core.session import Core
+from raftd.client.core.core import Core
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire import client as w
 from tests.client.harness import url

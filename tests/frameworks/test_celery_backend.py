@@ -18,7 +18,7 @@ from raftd.client import Client, Refused, ResultGone  # noqa: E402
 from raftd.client.brokers import result_store  # noqa: E402
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt  # noqa: E402
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
-from raftd.client.core.session import Core  # noqa: E402
+from raftd.client.core.core import Core  # noqa: E402
 from raftd.testing.local_cluster import LocalCluster, wait_for  # noqa: E402
 from tests.client.harness import record_puts, reject_operations, url  # noqa: E402
 from tests.frameworks.harness import evict_values  # noqa: E402

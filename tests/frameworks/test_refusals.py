@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from raftd.client import NotAuthorized
-from raftd.client.core.session import Core
+from raftd.client.core.core import Core
 
 WAIT_S = 20
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from raftd.jobs import queries
-from raftd.jobs.budget import COSTS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
+from raftd.jobs.step_budget import COSTS
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations

@@ -7,9 +7,9 @@ from itertools import count
 
 import pytest
 
-from raftd.jobs.capacity import upkeep, values
+from raftd.jobs.capacity import framework_results, kept_data_eviction
 from raftd.jobs.capacity.memory_estimate import estimate_bytes
-from raftd.jobs.policies.records import read_unique_job
+from raftd.jobs.policies.unique_keys import read_unique_job
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.jobs.state import ignore_job_event
@@ -220,8 +220,8 @@ def test_kept_data_is_evicted_before_a_put_is_rejected():
     assert LIMIT * 0.1 < queue.machine.kept.size_bytes <= LIMIT / 8
     queue.restart()
     assert (queue.read("task 0"), queue.read("task 299")) == (None, b"v")
-    assert values.was_evicted(queue.machine, RESULTS, "task 0")
-    assert not values.was_evicted(queue.machine, RESULTS, "task 300")
+    assert framework_results.was_evicted(queue.machine, RESULTS, "task 0")
+    assert not framework_results.was_evicted(queue.machine, RESULTS, "task 300")
 
 
 def test_the_user_who_holds_most_loses_their_oldest_data():
@@ -281,7 +281,7 @@ def test_replaced_value_has_an_event_that_ends_the_waits_for_its_id():
 def test_values_have_one_owner_until_the_cluster_has_users():
     queue = Queue()
     queue.do(c.LogIn(1, Login("node", "node 1")), c.Perform(1, value("key")))
-    assert values.find(queue.machine, RESULTS, "key", queue.now).owner == ""
+    assert framework_results.find(queue.machine, RESULTS, "key", queue.now).owner == ""
 
 
 def test_the_number_of_keys_depends_on_the_limit(monkeypatch):
@@ -306,7 +306,7 @@ def test_an_entry_removes_a_bounded_number_of_items():
     queue = Tenants(1 << 30)
     queue.do(*(c.Perform(ANN, value(f"task {number}")) for number in range(1_500)))
     queue.entry(c.MemoryLimit(LIMIT, 1))
-    assert len(queue.machine.jobs) == 1_500 - upkeep.MAX_REMOVALS
+    assert len(queue.machine.jobs) == 1_500 - kept_data_eviction.MAX_REMOVALS
     queue.restart()
     while queue.machine.next_due_ms() == queue.now:
         queue.later(0)

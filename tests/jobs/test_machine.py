@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from raftd.jobs import queries
-from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2
 from raftd.jobs.containers.idempotency_keys import KEY_WINDOW_MS, MAX_EVICTIONS
+from raftd.jobs.step_budget import COSTS, COSTS_BEFORE_LEVEL_2
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from raftd.jobs import queries
-from raftd.jobs.budget import COSTS, Costs
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import JobState
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
+from raftd.jobs.step_budget import COSTS, Costs
 from raftd.lab.sim.checks.compare import describe_machine, describe_model
 from raftd.lab.sim.clients.workflows import choose_operation
 from raftd.lab.sim.model import groups

@@ -15,7 +15,7 @@ from raftd.errors import RaftdError
 from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES_CEILING
 from raftd.moving import checkpoint, file_import
 from raftd.moving.checkpoint import Checkpoint
-from raftd.moving.records import MAX_LINE_BYTES, JobLine, decode_line, encode_line
+from raftd.moving.file_format import MAX_LINE_BYTES, JobLine, decode_line, encode_line
 from tests.moving.harness import bodies, empty, failing
 
 pytestmark = pytest.mark.slow

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from raftd.lab.sim.cluster import SimCluster
 from raftd.lab.sim.environment.disk import Disk
-from raftd.node.auto_membership.manager import SlotManager, supersedes_predecessors
+from raftd.node.auto_membership.id_assignment import SlotManager, supersedes_predecessors
+from raftd.node.auto_membership.join_requests import Lookup, SlotConfig
 from raftd.node.auto_membership.newcomer import Newcomer
-from raftd.node.auto_membership.requests import Lookup, SlotConfig
 from raftd.node.auto_membership.scale_down import ScaleDown
 from raftd.node.peers.dialling import find_peers_to_dial
 from raftd.raft.membership import Membership

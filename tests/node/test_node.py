@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from raftd.jobs import queries
-from raftd.jobs.budget import ABANDON_SESSION_STEPS, COSTS, LONG_REPLY_STEPS, StepBudget
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
+from raftd.jobs.step_budget import ABANDON_SESSION_STEPS, COSTS, LONG_REPLY_STEPS, StepBudget
 from raftd.lab.sim.cluster import SimCluster
 from raftd.lab.sim.environment.disk import Disk
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits

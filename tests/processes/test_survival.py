@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from raftd.storage import records
+from raftd.storage import segment_format
 from raftd.testing.local_cluster import wait_for
 from tests.line_workload import LineWorkload
 from tests.processes.harness import Closed, LineClient, ProcessCluster
@@ -114,8 +114,8 @@ def count_fsyncs(cluster: ProcessCluster, node: int) -> int:
     for path in sorted((cluster.directory / "data" / str(node) / "log").glob("*.log")):
         data = path.read_bytes()
         segment_id = bytes.fromhex(path.stem.split("-")[1])
-        offset = records.SEGMENT_HEADER_BYTES
-        while (header := records._batch_header(data, segment_id, offset)) is not None:
+        offset = segment_format.SEGMENT_HEADER_BYTES
+        while (header := segment_format._batch_header(data, segment_id, offset)) is not None:
             batches += 1
             offset = header[0]
     return batches

@@ -49,7 +49,7 @@ def join(cluster: Cluster, node: int) -> None:
 
 
 def add(cluster: Cluster, node: int, leader: int = 1) -> None:
-    cluster[leader].leadership.change(
+    cluster[leader].changes.change(
         lambda configuration: add_learner(configuration, node, ADDRESSES[node])
     )
 
@@ -90,7 +90,7 @@ def test_cluster_grows_to_five_nodes_and_shrinks_to_one():
         cluster.tick(T)
     assert latest(cluster, 1).voters == (1, 2, 3, 4, 5)
     for node in (5, 4, 3, 2):
-        cluster[1].leadership.change(lambda configuration, node=node: remove(configuration, node))
+        cluster[1].changes.change(lambda configuration, node=node: remove(configuration, node))
         cluster.tick(T)
         assert cluster[node].is_removed
         assert cluster[node].role is Role.FOLLOWER
@@ -131,7 +131,7 @@ def test_r24_second_concurrent_change_is_rejected():
     cluster.heal()
     cluster.tick(T // 2)
     assert latest(cluster, 2).learners == (4,)
-    cluster[1].leadership.change(lambda configuration: remove(configuration, 4))
+    cluster[1].changes.change(lambda configuration: remove(configuration, 4))
 
 
 def test_r24_truncated_change_is_undone():
@@ -188,7 +188,7 @@ def test_r25_joint_commit_requires_a_majority_of_old_and_new_voters():
     cluster.filter = lambda sender, to, message: (
         not (isinstance(message, AppendEntriesReply) and sender in (2, 3, 4))
     )
-    cluster[1].leadership.change(lambda configuration: remove(configuration, 5))
+    cluster[1].changes.change(lambda configuration: remove(configuration, 5))
     index = cluster[1].log.last_index
     cluster.settle()
     assert cluster[1].log.commit_index < index
@@ -204,7 +204,7 @@ def test_r25_new_leader_leaves_an_inherited_joint_configuration():
     cluster.filter = lambda sender, to, message: (
         not (isinstance(message, AppendEntriesReply) and to == 1)
     )
-    cluster[1].leadership.change(lambda configuration: remove(configuration, 4))
+    cluster[1].changes.change(lambda configuration: remove(configuration, 4))
     cluster.settle()
     assert latest(cluster, 2).outgoing == (1, 2, 3, 4)
     cluster.filter = lambda sender, to, message: True
@@ -245,7 +245,7 @@ def test_r26_learner_does_not_campaign():
 def test_r27_removed_leader_leads_until_its_removal_is_committed():
     cluster = cluster_with_leader()
     cluster.isolate(1)
-    cluster[1].leadership.change(lambda configuration: remove(configuration, 1))
+    cluster[1].changes.change(lambda configuration: remove(configuration, 1))
     cluster.settle()
     assert cluster[1].is_leader
     assert not cluster[1].is_removed
@@ -262,7 +262,7 @@ def test_r27_removed_leader_leads_until_its_removal_is_committed():
 
 def test_r27_removed_node_learns_of_its_removal():
     cluster = cluster_with_leader()
-    cluster[1].leadership.change(lambda configuration: remove(configuration, 3))
+    cluster[1].changes.change(lambda configuration: remove(configuration, 3))
     cluster.tick(T // 2)
     assert cluster[3].is_removed
     term = cluster[1].term
@@ -274,7 +274,7 @@ def test_r27_removed_node_learns_of_its_removal():
 def test_r27_removed_node_that_missed_its_removal_wins_no_election():
     cluster = cluster_with_leader()
     cluster.isolate(3)
-    cluster[1].leadership.change(lambda configuration: remove(configuration, 3))
+    cluster[1].changes.change(lambda configuration: remove(configuration, 3))
     cluster.tick(3 * T)
     term = cluster[1].term
     cluster.heal()
@@ -291,7 +291,7 @@ def begin_removal(cluster: Cluster, leader: int, node: int) -> None:
 
     The leader has appended the final configuration, but not sent it yet.
     """
-    cluster[leader].leadership.change(lambda configuration: remove(configuration, node))
+    cluster[leader].changes.change(lambda configuration: remove(configuration, node))
     assert latest(cluster, leader).outgoing
     while latest(cluster, leader).outgoing:
         if not cluster.wire:
@@ -371,7 +371,7 @@ def test_r27_node_being_removed_leads_if_only_it_has_the_final_configuration():
 def test_r27_removed_node_does_not_disrupt_a_restarting_cluster(first):
     """After a restart no node knows the commit index, so the removed node may win one election."""
     cluster = cluster_with_leader()
-    cluster[1].leadership.change(lambda configuration: remove(configuration, 3))
+    cluster[1].changes.change(lambda configuration: remove(configuration, 3))
     cluster.tick(T // 2)
     assert cluster[3].is_removed
     for node in (1, 2, 3):
@@ -515,8 +515,8 @@ def test_removal_that_leaves_no_active_majority_is_rejected():
     cluster.dead.add(3)
     cluster.tick(2 * T)
     with expect_refusal(AdminOutcome.NO_MAJORITY_LEFT):
-        cluster[1].leadership.change(lambda configuration: remove(configuration, 2))
-    cluster[1].leadership.change(lambda configuration: remove(configuration, 3))
+        cluster[1].changes.change(lambda configuration: remove(configuration, 2))
+    cluster[1].changes.change(lambda configuration: remove(configuration, 3))
     cluster.tick(T)
     assert latest(cluster, 1).voters == (1, 2)
 

@@ -23,7 +23,7 @@ from msgspec import inspect
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.containers.schedule_table import Schedule
 from raftd.jobs.model.policy_record import PolicyRecord
-from raftd.jobs.policies.results import FinishedJob
+from raftd.jobs.policies.retained_results import FinishedJob
 from raftd.jobs.snapshot.format import JobRow
 from raftd.storage.snapshots import Meta
 from raftd.storage.vote import Identity

@@ -19,9 +19,9 @@ from raftd.schema.users import ALL_TUBES, Grant, Login, Right
 from raftd.server.auth.authentication import Authentication
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
+from raftd.server.event_reporter import EventReporter
 from raftd.server.line import LineServerFactory
 from raftd.server.native.protocol import ClientServerFactory
-from raftd.server.reporter import EventReporter
 from raftd.web.auth.authenticate import RequestAuthenticator
 from raftd.web.auth.cookies import BrowserSessions
 from raftd.web.events import Events

@@ -6,7 +6,7 @@ import itertools
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from raftd.jobs.budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS, LoopBudgets
+from raftd.jobs.step_budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS, LoopBudgets
 from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING
 from raftd.schema.commands import Perform, SetPolicies, Settings
 from raftd.schema.levels import FEATURE_LEVEL

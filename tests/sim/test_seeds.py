@@ -103,10 +103,10 @@ CAUGHT_BY = {
         "tests/jobs/test_schedules.py", "test_each_occurrence_is_put_once_despite_leader_changes"
     ),
     "cycle of dead letter tubes accepted": find_test(
-        "tests/jobs/policies/test_enforcement.py", "test_cycles_of_dead_letter_tubes_are_rejected"
+        "tests/jobs/policies/test_policies.py", "test_cycles_of_dead_letter_tubes_are_rejected"
     ),
     "size limit of dead letter tubes ignored": find_test(
-        "tests/jobs/policies/test_enforcement.py",
+        "tests/jobs/policies/test_policies.py",
         "test_a_dead_job_is_buried_if_the_dead_letter_tube_is_full",
     ),
     "snapshot removes a matching log tail": find_test(
@@ -153,16 +153,19 @@ CAUGHT_BY = {
         "tests/node/test_node.py", "test_read_waits_until_read_index_is_applied"
     ),
     "kick without a step limit": find_test(
-        "tests/jobs/test_budget.py", "test_kicks_of_an_entry_share_its_steps_and_each_kicks_a_job"
+        "tests/jobs/test_step_budget.py",
+        "test_kicks_of_an_entry_share_its_steps_and_each_kicks_a_job",
     ),
     "tubes to dispatch missing from the snapshot": find_test(
-        "tests/jobs/test_budget.py", "test_remaining_tubes_are_dispatched_in_order_after_a_restore"
+        "tests/jobs/test_step_budget.py",
+        "test_remaining_tubes_are_dispatched_in_order_after_a_restore",
     ),
     "remaining tubes dispatched in the wrong order": find_test(
-        "tests/jobs/test_budget.py", "test_remaining_tubes_are_dispatched_in_order"
+        "tests/jobs/test_step_budget.py", "test_remaining_tubes_are_dispatched_in_order"
     ),
     "run of puts mixes the tubes of sessions": find_test(
-        "tests/jobs/test_runs.py", "test_puts_of_sessions_with_different_tubes_are_different_runs"
+        "tests/jobs/test_put_runs.py",
+        "test_puts_of_sessions_with_different_tubes_are_different_runs",
     ),
     "damaged job keeps the credit of its subscription": find_test(
         "tests/server/test_damaged_jobs.py", "test_subscription_keeps_its_credit"

@@ -16,7 +16,7 @@ from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Entry, EntryKind
 from raftd.raft.ready import HardState, Persist
 from raftd.storage.filesystem import FileSystem
-from raftd.storage.records import encode_batch, scan_segment, segment_header
+from raftd.storage.segment_format import encode_batch, scan_segment, segment_header
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity
 

@@ -15,7 +15,7 @@ from raftd.limits import SECTOR_BYTES, Limits
 from raftd.raft.ready import HardState, Persist
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.log import parse_name
-from raftd.storage.records import (
+from raftd.storage.segment_format import (
     SEGMENT_HEADER_BYTES,
     Damage,
     encode_batch,

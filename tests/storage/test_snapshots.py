@@ -13,7 +13,7 @@ from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Configuration, Entry, Snapshot
 from raftd.storage.log import parse_name
-from raftd.storage.records import Damage, encode_batch, scan_segment, segment_header
+from raftd.storage.segment_format import Damage, encode_batch, scan_segment, segment_header
 from raftd.storage.snapshots import Meta, SnapshotReader, encode
 from tests.storage.harness import DATA, Machine, entry
 

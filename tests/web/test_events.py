@@ -10,7 +10,7 @@ from raftd.raft.messages import AppendEntries
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.server.context import ServerContext
-from raftd.server.reporter import EventReporter
+from raftd.server.event_reporter import EventReporter
 from raftd.web.events import (
     EVENT_HEARTBEAT_S,
     EVENTS_PER_ITERATION,

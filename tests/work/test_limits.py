@@ -8,7 +8,7 @@ LIMITED = """
 import asyncio
 from raftd.client import OverQuota
 from raftd.client.calls import puts
-from raftd.client.core.session import Core
+from raftd.client.core.core import Core
 from raftd.schema.replies import OutOfMemory
 from tasks import note, notes
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.testing.local_cluster import wait_for
-from raftd.work.abandoned import MAX_ABANDONED, STUCK_STATUS
+from raftd.work.stuck_calls import MAX_ABANDONED, STUCK_STATUS
 from tests.work.harness import Worker, has_exited
 
 #: A command that starts a child process and waits for it. The body is its trap for SIGTERM.

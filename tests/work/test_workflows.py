@@ -10,7 +10,7 @@ import pytest
 from raftd.client import Successor, TubeFull
 from raftd.testing import run_jobs
 from raftd.work.bridge import run_blocking
-from raftd.work.reserving.dependencies import DependentJobs
+from raftd.work.reserving.burst import DependentJobs
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import click
 
 from raftd.cli.backups.passphrase import passphrase_option, read_passphrase
+from raftd.cli.support.argument_types import is_specified
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.output import progress_bar
-from raftd.cli.support.values import is_specified
 from raftd.common.diagnostics import warn
 from raftd.errors import CommandRefused
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.values import find_secret, read_secret_file
+from raftd.cli.support.argument_types import find_secret, read_secret_file
 from raftd.common.diagnostics import warn
 from raftd.common.textfile import TextFileError
 

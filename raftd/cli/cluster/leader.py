@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
+from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.cli.support.values import ID
 from raftd.wire.client import Done, TransferRequest
 
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
+from raftd.cli.support.argument_types import ID, Callback, Decorator
 from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
 from raftd.cli.support.output import build_table, create_console, json_object, print_json
-from raftd.cli.support.values import ID, Callback, Decorator
 from raftd.client.admin_connection import NoReply
 from raftd.common.addresses import SLOTS, format_address
 from raftd.common.number_options import Number

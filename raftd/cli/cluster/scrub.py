@@ -20,7 +20,7 @@ from raftd.cli.support.output import (
     progress_bar,
 )
 from raftd.client.admin_connection import AdminConnection
-from raftd.client.core.nodes import find_client_addresses
+from raftd.client.core.node_choice import find_client_addresses
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.common.diagnostics import print_error

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 import msgspec
 
+from raftd.cli.support.argument_types import parse_endpoint
 from raftd.cli.support.cluster_options import ClusterClient, check_reply, cluster_options
 from raftd.cli.support.output import (
     JsonFormat,
@@ -20,9 +21,8 @@ from raftd.cli.support.output import (
     print_rows,
     with_aliases,
 )
-from raftd.cli.support.values import parse_endpoint
 from raftd.client.admin_connection import AdminConnection, ClientRefused, NoReply
-from raftd.client.core.nodes import find_client_addresses
+from raftd.client.core.node_choice import find_client_addresses
 from raftd.client.url import DEFAULT_PORT, HostPort
 from raftd.common.addresses import format_address
 from raftd.common.reporting import printable

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
+from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_options import error_option, priority_option, token_option
-from raftd.cli.support.values import ID
 
 
 @click.command(short_help="Bury a reserved job.")

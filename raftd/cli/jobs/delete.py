@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
+from raftd.cli.support.argument_types import ID, INPUT, is_specified, read_input
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_options import new_job_options
-from raftd.cli.support.values import ID, INPUT, is_specified, read_input
 
 
 @click.command(short_help="Delete jobs.")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import click
 
 from raftd.cli.jobs.job_report import JobReport, fetch_report, print_report
+from raftd.cli.support.argument_types import ID, is_specified
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.directory_options import find_directory, open_file_system
 from raftd.cli.support.job_options import header_option
@@ -24,7 +25,6 @@ from raftd.cli.support.output import (
     progress_bar,
     stream_rows,
 )
-from raftd.cli.support.values import ID, is_specified
 from raftd.errors import CommandRefused, ConfigError, RaftdError, describe_linux_requirement
 from raftd.limits import MAX_REPLAY_JOBS
 from raftd.schema.search import SearchState

@@ -6,9 +6,9 @@ from typing import Literal
 
 import click
 
+from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import progress_bar
-from raftd.cli.support.values import ID
 from raftd.errors import CommandRefused
 
 #: Jobs per kick request. Nodes allow up to 4,096.

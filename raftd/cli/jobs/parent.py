@@ -8,11 +8,11 @@ from typing import Any
 import click
 from msgspec.structs import asdict
 
+from raftd.cli.support.argument_types import ID, INPUT, read_input
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_options import key_option, new_job_options
 from raftd.cli.support.job_output import print_body, to_json_fields
 from raftd.cli.support.output import JsonFormat, json_rows, stream_rows
-from raftd.cli.support.values import ID, INPUT, read_input
 from raftd.common.number_options import Number
 
 

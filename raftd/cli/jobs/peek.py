@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
+from raftd.cli.support.argument_types import ID, is_specified
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import job_fields, print_attributes, print_body
 from raftd.cli.support.output import json_object, print_json
-from raftd.cli.support.values import ID, is_specified
 from raftd.errors import CommandRefused
 
 

@@ -11,11 +11,11 @@ from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
 import click
 
 from raftd.cli.jobs.wait import check_can_wait, wait_for_result, wait_timeout_option
+from raftd.cli.support.argument_types import INPUT, describe_input, read_input
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_options import key_option, new_job_options
 from raftd.cli.support.output import progress_bar
 from raftd.cli.support.times import parse_time
-from raftd.cli.support.values import INPUT, describe_input, read_input
 from raftd.client.errors import OutcomeUnknown, TooLarge
 from raftd.common.diagnostics import warn
 from raftd.common.number_options import SECONDS, Number

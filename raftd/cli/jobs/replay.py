@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
+from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.values import ID
 from raftd.errors import CommandRefused
 
 

@@ -6,10 +6,10 @@ import sys
 
 import click
 
+from raftd.cli.support.argument_types import is_specified
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_children, format_headers, print_body, to_json_fields
 from raftd.cli.support.output import json_object, print_json
-from raftd.cli.support.values import is_specified
 from raftd.common.diagnostics import print_error
 from raftd.common.number_options import SECONDS
 from raftd.common.reporting import printable

@@ -6,9 +6,9 @@ from contextlib import suppress
 
 import click
 
+from raftd.cli.support.argument_types import ID, is_specified
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import OUTCOME_TEXTS, print_body
-from raftd.cli.support.values import ID, is_specified
 from raftd.client.errors import NotFound, TimedOut
 from raftd.common.diagnostics import print_error
 from raftd.common.number_options import SECONDS

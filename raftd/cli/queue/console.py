@@ -10,9 +10,9 @@ from typing import BinaryIO
 import click
 
 from raftd.cli.queue.console_connection import LineClient, NotConnected
+from raftd.cli.support.argument_types import parse_endpoint
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options, find_listeners
 from raftd.cli.support.output import printable_text
-from raftd.cli.support.values import parse_endpoint
 from raftd.client.tls import TlsFiles
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address

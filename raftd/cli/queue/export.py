@@ -35,7 +35,7 @@ def export(tubes: tuple[str, ...], out: str, dry_run: bool, cluster: ClusterClie
     the cluster. See `raftd docs moving`.
     """
     from raftd.moving.export import export_lines
-    from raftd.moving.records import encode_line
+    from raftd.moving.file_format import encode_line
 
     if out != "-":
         check_does_not_exist(out)

@@ -10,9 +10,9 @@ from typing import BinaryIO, cast
 
 import click
 
+from raftd.cli.support.argument_types import INPUT, describe_input, parse_endpoint
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.moved_jobs import report_moved_jobs
-from raftd.cli.support.values import INPUT, describe_input, parse_endpoint
 
 _SCHEME = "beanstalkd://"
 _BEANSTALKD_PORT = 11300

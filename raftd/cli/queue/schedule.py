@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from raftd.cli.support.argument_types import INPUT, PRIORITY, read_input, version_option
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_options import header_option, time_limit_option
 from raftd.cli.support.job_output import format_headers
@@ -22,7 +23,6 @@ from raftd.cli.support.output import (
     print_table,
 )
 from raftd.cli.support.times import format_time, parse_time
-from raftd.cli.support.values import INPUT, PRIORITY, read_input, version_option
 from raftd.common.number_options import Number
 from raftd.errors import CommandRefused
 from raftd.wire.schedule_document import ScheduleDocument

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 import msgspec
 
+from raftd.cli.support.argument_types import version_option
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_duration, format_pause, tube_fields
 from raftd.cli.support.output import (
@@ -19,7 +20,6 @@ from raftd.cli.support.output import (
     print_table,
     progress_bar,
 )
-from raftd.cli.support.values import version_option
 from raftd.common.number_options import SECONDS, Number
 from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_GROUPS_LISTED

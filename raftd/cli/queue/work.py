@@ -7,8 +7,8 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
+from raftd.cli.support.argument_types import is_specified
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.values import is_specified
 from raftd.work.startup.flags import worker_flags
 
 

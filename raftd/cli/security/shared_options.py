@@ -6,7 +6,7 @@ import os
 
 import click
 
-from raftd.cli.support.values import Callback
+from raftd.cli.support.argument_types import Callback
 from raftd.schema.users import ALL_TUBES, Right
 
 _RIGHTS = click.Choice([right.value for right in Right])

@@ -14,6 +14,7 @@ from raftd.cli.security import roles
 from raftd.cli.security.access_requests import change_access, request_users
 from raftd.cli.security.client_files import format_export, issue_credentials
 from raftd.cli.security.shared_options import force_option
+from raftd.cli.support.argument_types import read_secret
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.output import (
     JsonFormat,
@@ -23,7 +24,6 @@ from raftd.cli.support.output import (
     print_table,
     with_aliases,
 )
-from raftd.cli.support.values import read_secret
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
 from raftd.errors import CommandRefused
 from raftd.schema.users import (

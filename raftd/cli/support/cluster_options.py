@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 import click
 
-from raftd.cli.support.values import Callback, Decorator, parse_endpoint
+from raftd.cli.support.argument_types import Callback, Decorator, parse_endpoint
 from raftd.client.admin_connection import AdminConnection, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.client.tls import TlsFiles, parse_tls_files

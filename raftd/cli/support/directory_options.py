@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftd.cli.support.values import Callback
+from raftd.cli.support.argument_types import Callback
 from raftd.errors import ConfigError
 
 if TYPE_CHECKING:

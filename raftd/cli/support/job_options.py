@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.values import ID, PRIORITY, Callback, Decorator
+from raftd.cli.support.argument_types import ID, PRIORITY, Callback, Decorator
 from raftd.common.number_options import SECONDS, Number
 
 token_option = click.option(

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 import msgspec
 
-from raftd.cli.support.values import Callback, Decorator
+from raftd.cli.support.argument_types import Callback, Decorator
 from raftd.common.reporting import Progress, printable
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
+from raftd.cli.support.argument_types import is_specified
 from raftd.cli.support.output import create_console
-from raftd.cli.support.values import is_specified
 from raftd.common.number_options import Number
 
 _WORK_HELP = (

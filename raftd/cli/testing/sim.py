@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
+from raftd.cli.support.argument_types import is_specified
 from raftd.cli.support.output import create_console
-from raftd.cli.support.values import is_specified
 
 
 @click.command(short_help="Test simulated clusters under random faults.")

@@ -15,7 +15,7 @@ from raftd.client.blocking import Job
 from raftd.client.calls import arguments
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.base import Call
-from raftd.client.core.requests import ignore
+from raftd.client.core.pending_requests import ignore
 from raftd.limits import MAX_TASK_NAME_LENGTH
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -24,7 +24,7 @@ from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls.base import Call
-from raftd.client.core.requests import ignore
+from raftd.client.core.pending_requests import ignore
 from raftd.client.drivers.base import Driver
 from raftd.client.errors import NotAuthorized, RaftdError
 from raftd.client.results import JobInfo, JobResult

@@ -39,7 +39,7 @@ from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.base import Call
-from raftd.client.core.requests import ignore
+from raftd.client.core.pending_requests import ignore
 from raftd.client.errors import CONNECTION_ERRORS, NotFound, RaftdError, ResultGone, TimedOut
 from raftd.client.results import JobInfo, UniquePutResult
 from raftd.schema.search import Search

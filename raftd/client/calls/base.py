@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from raftd.client.core.requests import ignore
+from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation
 from raftd.client.errors import ALLOWANCE_USED_UP, Refused, TooLarge, TubeFull
 from raftd.errors import RaftdError

@@ -11,7 +11,7 @@ from raftd.client import verdicts
 from raftd.client.calls import arguments
 from raftd.client.calls.arguments import Key, milliseconds, text, whole_number
 from raftd.client.calls.base import AwaitedJob, Call, Page, T, check
-from raftd.client.core.requests import ignore
+from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation
 from raftd.client.errors import NotFound, Refused, StaleToken
 from raftd.client.results import FailedAttempt, JobInfo, JobResult

@@ -8,7 +8,7 @@ from functools import partial
 
 from raftd.client.calls.arguments import text, whole_number_or_none, with_seconds
 from raftd.client.calls.base import Call, Page, check
-from raftd.client.core.requests import ignore
+from raftd.client.core.pending_requests import ignore
 from raftd.client.errors import NotFound, Refused, TubeFull, version_conflict
 from raftd.client.results import ScheduleInfo
 from raftd.limits import MAX_SCHEDULES

@@ -11,7 +11,7 @@ from typing import Literal
 from raftd.client.calls import arguments
 from raftd.client.calls.arguments import milliseconds, text, whole_number, whole_number_or_none
 from raftd.client.calls.base import Call, Page, check
-from raftd.client.core.requests import ignore
+from raftd.client.core.pending_requests import ignore
 from raftd.client.errors import NotFound, Refused, version_conflict
 from raftd.client.results import CountStep, ErrorStats, JobInfo, Stats, Step
 from raftd.client.retry import Duration

@@ -14,7 +14,7 @@ from raftd.client.calls import puts as put_calls
 from raftd.client.calls.arguments import Body, whole_number
 from raftd.client.calls.base import Call, Page
 from raftd.client.calls.puts import JobOptions, KeyedOptions, PutOptions, check_options
-from raftd.client.core.link import log
+from raftd.client.core.connection import log
 from raftd.client.core.reservations import Reservation
 from raftd.client.errors import ALLOWANCE_USED_UP, NotFound, Refused, TubeFull
 from raftd.client.results import GroupStats, HasBody, JobResult

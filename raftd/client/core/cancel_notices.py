@@ -2,7 +2,7 @@
 
 A cancelled job stays reserved until the program finishes it. At its time limit, the reservation has
 already ended. A notice can be lost with a connection, so the client touches its jobs after it has
-reconnected (`session.py`).
+reconnected (`core.py`).
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ therefore sends its first deletes separately, so that a repeated crash is attrib
 
 from __future__ import annotations
 
-from raftd.client.core.requests import Done, find_expired_reservations
+from raftd.client.core.pending_requests import Done, find_expired_reservations
 from raftd.limits import MAX_CREDIT, MAX_JOBS_PER_OPERATION
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -8,7 +8,7 @@ producer can compute its share from the ids in its replies.
 
 from __future__ import annotations
 
-from raftd.client.core.nodes import Nodes, Target
+from raftd.client.core.node_choice import Nodes, Target
 
 #: Number of puts over which the share is measured. It doubles after each move, so a client moves
 #: rarely even if its share fluctuates or the leader is unreachable.

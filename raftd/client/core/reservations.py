@@ -11,9 +11,9 @@ from random import Random
 
 import msgspec
 
+from raftd.client.core.connection import log
 from raftd.client.core.deletes import DeleteBatch, can_batch
-from raftd.client.core.link import log
-from raftd.client.core.requests import Done, Requests, find_expired_reservations, ignore
+from raftd.client.core.pending_requests import Done, Requests, find_expired_reservations, ignore
 from raftd.client.errors import (
     LostReservation,
     OutcomeUnknown,

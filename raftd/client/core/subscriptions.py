@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 
 from raftd.client.core.cancel_notices import CancelNotices
-from raftd.client.core.requests import ignore
+from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.errors import OutcomeUnknown, Refused
 from raftd.client.retry import Retry

@@ -19,10 +19,10 @@ from weakref import WeakSet
 
 from raftd.client.calls.base import AwaitedJob, Call, T
 from raftd.client.calls.jobs import conclude
-from raftd.client.core.link import log
-from raftd.client.core.requests import ignore
+from raftd.client.core.connection import log
+from raftd.client.core.core import END_TIMEOUT_S, Core
+from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation, Subscription, notify
-from raftd.client.core.session import END_TIMEOUT_S, Core
 from raftd.client.credentials import parse_credentials
 from raftd.client.drivers.resolver import start_lookup
 from raftd.client.errors import NO_ROOM_ERRORS

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 
-from raftd.client.core.nodes import PendingName
+from raftd.client.core.node_choice import PendingName
 
 
 def start_lookup(lookup: PendingName) -> None:

@@ -14,8 +14,8 @@ from math import inf
 from typing import Any, Self
 
 from raftd.client.calls.base import Call, T
+from raftd.client.core.core import END_TIMEOUT_S
 from raftd.client.core.reservations import Reservation, Subscription
-from raftd.client.core.session import END_TIMEOUT_S
 from raftd.client.drivers.base import Driver
 from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
 from raftd.client.retry import Duration, Retry

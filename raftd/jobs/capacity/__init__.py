@@ -8,7 +8,8 @@ from replicated data alone, after each entry, so all nodes take the same decisio
 3. Results, values and idempotency keys are kept for convenience. They never cause a rejection, and
    are evicted when they exceed their share.
 
-Read `sizes.py`, `space.py` and `memory_estimate.py`, then `costs.py` and `admission.py`. `kept.py`
-records the owner and age of kept data, `values.py` stores the results of the frameworks, and
-`upkeep.py` ends each entry.
+Read `sizes.py`, `allowances.py` and `memory_estimate.py`, then `request_costs.py` and
+`admission.py`. `kept_data.py` records the owner and age of kept data, `framework_results.py` stores
+the results of the frameworks, and `kept_data_eviction.py` ends each entry. `restrictions.py` tracks
+low memory and disk space.
 """

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity.costs import Cost
+from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.model.session import AnySession
-from raftd.jobs.policies import enforcement
+from raftd.jobs.policies import overflow_and_dead_letters
 from raftd.jobs.state import Queue
 from raftd.schema import replies as r
 from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
@@ -60,14 +60,16 @@ def admit(
         ):
             return rejection
     if run is not None:
-        if not enforcement.has_room_in_all(queue, cost.growth):
+        if not overflow_and_dead_letters.has_room_in_all(queue, cost.growth):
             return r.TubeFull()
         if payer is not None and not payer.try_charge_each(run, queue.now_ms):
             return r.OverQuota()
     else:
         if payer is not None and not payer.has_quota(cost.jobs, size_bytes, queue.now_ms):
             return r.OverQuota()
-        fits = not queue.policies.tubes or enforcement.make_room_in_all(queue, cost.growth)
+        fits = not queue.policies.tubes or overflow_and_dead_letters.make_room_in_all(
+            queue, cost.growth
+        )
         if payer is not None and (fits or level < VERSION_0_3_LEVEL):
             payer.charge_quota(cost.jobs, size_bytes, queue.now_ms)
         if not fits:

@@ -9,7 +9,7 @@ do not count toward the limit.
 from __future__ import annotations
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.capacity.space import Usage
+from raftd.jobs.capacity.allowances import Usage
 from raftd.jobs.state import Queue
 
 

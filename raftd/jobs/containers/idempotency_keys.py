@@ -1,7 +1,8 @@
 """Recently used idempotency keys and their replies.
 
 Keys are replicated, so any node recognizes a retried request, even after an election or a restart.
-A key expires after an hour of log time, unless it is evicted earlier (`capacity/upkeep.py`).
+A key expires after an hour of log time, unless it is evicted earlier
+(`capacity/kept_data_eviction.py`).
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.capacity.kept import Kept
+from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.schema.replies import InsertedMany, KeyReused
 

@@ -1,9 +1,9 @@
-"""The index of the values that the frameworks store (`capacity/values.py`)."""
+"""The index of the values that the frameworks store (`capacity/framework_results.py`)."""
 
 from __future__ import annotations
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.capacity.kept import Kept
+from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.model.job import Value
 from raftd.jobs.model.tube import JobIndex

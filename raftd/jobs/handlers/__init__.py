@@ -3,7 +3,7 @@
 A handler receives the queue, the session and the request. It changes the state and returns a reply,
 unless the request has to wait for a job.
 
-Start with `transitions.py`, which maps each request to its handler and permission. `requests.py`
-ensures that a client session's request is applied only once. The other modules have the
-handlers; read `puts.py`, `runs.py` and `job_operations.py` first.
+Start with `operation_table.py`, which maps each request to its handler and permission.
+`request_deduplication.py` ensures that a client session's request is applied only once. The other
+modules have the handlers; read `puts.py`, `put_runs.py` and `job_operations.py` first.
 """

@@ -8,7 +8,7 @@ from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
-from raftd.jobs.policies import enforcement
+from raftd.jobs.policies import removal, retries
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
@@ -51,7 +51,7 @@ def cancel_job(queue: Queue, job: Job) -> None:
     """
     if job.state is not JobState.RESERVED:
         reservations.dequeue(queue, job)
-        enforcement.discard_cancelled(queue, job)
+        removal.discard_cancelled(queue, job)
     elif job.id not in queue.tracking.cancelled:
         queue.tracking.cancelled.add(job.id)
         attempts.notify_worker(queue, job, "cancelled")
@@ -67,4 +67,4 @@ def time_limit_expired(queue: Queue, job: Job) -> None:
     reservations.end_reservation(queue, job)
     queue.store_error(job.id, error)
     attempts.record_failure(queue, job, attempts.find_worker(queue, job), error)
-    enforcement.job_failed(queue, job, 0, JobEventKind.FAILED, None)
+    retries.job_failed(queue, job, 0, JobEventKind.FAILED, None)

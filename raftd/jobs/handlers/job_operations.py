@@ -8,14 +8,14 @@ from raftd.jobs import placement, reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.handlers import cancel_and_progress, parents
+from raftd.jobs.handlers import cancel_and_progress, parent_closing
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
-from raftd.jobs.policies import enforcement, records
+from raftd.jobs.policies import records, removal, retries
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
-from raftd.jobs.workflows import dependencies
+from raftd.jobs.workflows import parents_and_replacements
 from raftd.limits import MAX_KICKED_JOBS
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -45,7 +45,7 @@ def delete(
             owner = queue.access.holders.get(id, "")
         reservations.end_reservation(queue, job)
         if job.tube.policy is not None and job.tube.policy.retain_ms:
-            parent = dependencies.find_result_reader(queue, job)
+            parent = parents_and_replacements.find_result_reader(queue, job)
             records.retain_result(queue, job, result, owner, parent)
             is_retained = is_current and result != b""
         if reports and is_current and id in reports:
@@ -99,7 +99,7 @@ def release(
     activity = queue.edit_activity(job)
     activity.delay_ms = delay_ms
     activity.releases += 1
-    enforcement.requeue(queue, job, delay_ms, JobEventKind.RELEASED, session.key)
+    retries.requeue(queue, job, delay_ms, JobEventKind.RELEASED, session.key)
     return r.Released()
 
 
@@ -125,7 +125,7 @@ def fail(
         delay_ms = DEFAULT_BACKOFF.delay_ms(id, records.failed_attempts(queue, job))
     queue.edit_activity(job).delay_ms = delay_ms
     _store_failure(queue, job, error, traceback)
-    enforcement.job_failed(queue, job, delay_ms, JobEventKind.FAILED, session.key)
+    retries.job_failed(queue, job, delay_ms, JobEventKind.FAILED, session.key)
     return r.Released()
 
 
@@ -137,7 +137,7 @@ def dead_letter(
         return job
     reservations.end_reservation(queue, job)
     _store_failure(queue, job, error, traceback)
-    enforcement.last_attempt_failed(queue, job, "rejected", JobEventKind.FAILED, session.key)
+    retries.last_attempt_failed(queue, job, "rejected", JobEventKind.FAILED, session.key)
     return r.Buried()
 
 
@@ -158,7 +158,7 @@ def bury(
     queue.edit_activity(job).buries += 1
     if error:
         _store_failure(queue, job, error, traceback)
-    if not enforcement.remove_if_cancelled(queue, job, JobEventKind.BURIED, session.key):
+    if not removal.remove_if_cancelled(queue, job, JobEventKind.BURIED, session.key):
         placement.make_buried(queue, job, JobEventKind.BURIED, session.key)
     return r.Buried()
 
@@ -265,5 +265,5 @@ JOB_HANDLERS: dict[type[o.JobsOperation], Callable[..., r.Reply]] = {
     o.CancelJobs: cancel_and_progress.cancel,
     o.StartJobs: cancel_and_progress.start,
     o.ReportProgress: cancel_and_progress.report_progress,
-    o.CloseParents: parents.close,
+    o.CloseParents: parent_closing.close,
 }

@@ -10,16 +10,16 @@ from msgspec.structs import replace
 from raftd.jobs import placement, reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.capacity import admission, costs, values
-from raftd.jobs.capacity.costs import Cost
+from raftd.jobs.capacity import admission, framework_results, request_costs
+from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.containers.text_size import text_bytes
-from raftd.jobs.handlers import job_operations, parents
+from raftd.jobs.handlers import job_operations, parent_closing
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession, ConnectionSession
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import records
+from raftd.jobs.policies import unique_keys
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -79,12 +79,16 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
         return r.NotFound()
     if put.parent and (refusal := _check_parent(queue, session, put.parent)):
         return refusal
-    cost = costs.of_put(queue, put, names)
+    cost = request_costs.of_put(queue, put, names)
     count = cost.jobs
     queue.charge_to_batch(count * queue.costs.job)
     if put.unique is not None:
-        existing = records.find_unique_job(queue, put.tube, put.unique.key)
-        if existing is None and queue.level >= VERSION_0_4_LEVEL and values.is_value(put):
+        existing = unique_keys.find_unique_job(queue, put.tube, put.unique.key)
+        if (
+            existing is None
+            and queue.level >= VERSION_0_4_LEVEL
+            and framework_results.is_value(put)
+        ):
             return _put_value(queue, session, put, put.unique, cost)
         if put.unique.replaces:
             return _put_replacing(queue, session, put, put.unique, existing, cost)
@@ -100,10 +104,10 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
 
 def _check_parent(queue: Queue, session: AnySession, id: int) -> Refusal | None:
     """Return an error reply unless the session can add children to the job `id`."""
-    job = parents.find_parent(queue, session, id)
+    job = parent_closing.find_parent(queue, session, id)
     if isinstance(job, Job):
         return None if job.is_waiting else r.NotFound()
-    return None if parents.is_abandoned(queue, id) else job
+    return None if parent_closing.is_abandoned(queue, id) else job
 
 
 def _insert_jobs(queue: Queue, session: AnySession, tube: Tube, put: o.Put) -> None:
@@ -156,10 +160,13 @@ def _put_value(
     queue: Queue, session: AnySession, put: o.Put, unique: o.Unique, cost: Cost
 ) -> r.OperationReply:
     """Store a framework's value. Only a pinned value counts as part of the queue."""
-    key, old = unique.key.encode(), values.find(queue, put.tube, unique.key, queue.now_ms)
+    key, old = (
+        unique.key.encode(),
+        framework_results.find(queue, put.tube, unique.key, queue.now_ms),
+    )
     if old is not None and not unique.replaces:
         return _put_duplicate(queue, session, put, old, cost)
-    is_pinned = values.is_pinned(put, unique.key)
+    is_pinned = framework_results.is_pinned(put, unique.key)
     cost.store_as_value(queue, put, key, is_pinned, old)
     # A released worker does not mark the bookkeeping of a chord as a follow-up.
     is_started = not is_pinned or admission.is_follow_up(
@@ -168,7 +175,9 @@ def _put_value(
     if rejection := admission.admit(queue, admission.find_payer(queue, session), cost, is_started):
         return rejection
     owner = None if is_pinned else permissions.identity(queue, session)
-    return r.InsertedMany(values.store(queue, session.key, put, key, owner), 1, old is not None)
+    return r.InsertedMany(
+        framework_results.store(queue, session.key, put, key, owner), 1, old is not None
+    )
 
 
 def _put_replacing(
@@ -184,7 +193,7 @@ def _put_replacing(
         return rejection
     tube, new = queue.tube(put.tube), _limit_delay(put.jobs[0], unique, 0)
     if old is not None:
-        records.free_unique_key(queue, old)
+        unique_keys.free_unique_key(queue, old)
         queue.workflows.replacements[old.id] = queue.last_id + 1
     id = placement.insert(queue, tube, new, [new.body], [session.key], put, old is not None)
     return r.InsertedMany(id, 1, False)

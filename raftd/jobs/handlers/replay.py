@@ -14,7 +14,7 @@ from raftd.jobs.handlers import job_operations
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
-from raftd.jobs.policies import enforcement, records
+from raftd.jobs.policies import overflow_and_dead_letters, records, unique_keys
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r
@@ -152,7 +152,7 @@ def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) 
     target = job.tube.name
     if operation.action == "move":
         target = operation.to or queue.policy_record(job).origin
-    if queue.level >= UNIQUE_LEVEL and records.is_key_taken(queue, job, target):
+    if queue.level >= UNIQUE_LEVEL and unique_keys.is_key_taken(queue, job, target):
         return False
     if target == job.tube.name:
         return type(job_operations.kick_job(queue, session, job.id)) is r.Kicked
@@ -162,7 +162,9 @@ def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) 
 def _move(queue: Queue, session: AnySession, job: Job, name: str) -> bool:
     """Move `job` to the tube `name`. Return False if the tube is full or the job was evicted."""
     before, target = job.tube, queue.tubes.get(name)
-    if target is not None and not enforcement.make_room(queue, target, 1, len(job.body)):
+    if target is not None and not overflow_and_dead_letters.make_room(
+        queue, target, 1, len(job.body)
+    ):
         return False
     # Making room may have evicted this job, or unblocked and dispatched it.
     is_gone = queue.jobs.get(job.id) is not job or job.tube is not before

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from raftd.jobs import placement
 from raftd.jobs.auth import audit, permissions
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity import admission, costs, sizes
-from raftd.jobs.capacity.costs import Cost
+from raftd.jobs.capacity import admission, request_costs, sizes
+from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.schedule_table import Schedule, plan_bytes
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.session import AnySession
@@ -142,7 +142,7 @@ def _put(queue: Queue, schedule: Schedule, payer: User | None) -> admission.Reje
     """Put a schedule's job, or return its rejection."""
     plan = schedule.plan
     put = o.Put(plan.tube, [plan.job], headers=plan.headers, time_limit_ms=plan.time_limit_ms)
-    cost = costs.of_put(queue, put, put.tubes)
+    cost = request_costs.of_put(queue, put, put.tubes)
     if queue.level < VERSION_0_4_LEVEL:
         cost.largest_bytes = 0  # the size is checked only when the schedule is set
     if rejection := admission.admit(queue, payer, cost, is_started=False):

@@ -8,7 +8,7 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession, ClientSession
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import enforcement, tube_expiry
+from raftd.jobs.policies import policy_changes, removal, tube_expiry
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_SESSION_TUBES
 from raftd.schema import operations as o
@@ -94,7 +94,7 @@ def set_policies(
     )
     if not queue.has_memory_for_tubes(added):
         return r.OutOfMemory()
-    reply = enforcement.apply_changes(queue, operation.changes)
+    reply = policy_changes.apply_changes(queue, operation.changes)
     if type(reply) is r.PoliciesSet:
         for change in operation.changes:
             action = "set-policy" if change.policy is not None else "remove-policy"
@@ -119,8 +119,8 @@ def lease_timed_out(queue: Queue, tube: Tube) -> None:
         job = queue.jobs[first[1]]
         reservations.dequeue(queue, job)
         queue.policies.expired += 1
-        enforcement.discard(queue, job, JobEventKind.EXPIRED)
+        removal.discard(queue, job, JobEventKind.EXPIRED)
         return
     _remove_declaration(queue, tube)
     if tube.policy is not None:
-        enforcement.apply_changes(queue, [PolicyChange(tube.name, None)])
+        policy_changes.apply_changes(queue, [PolicyChange(tube.name, None)])

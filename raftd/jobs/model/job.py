@@ -1,6 +1,6 @@
 """A job: its states, its fields and its body.
 
-The operations that change a job's state are listed in `handlers/transitions.py`.
+The operations that change a job's state are listed in `handlers/operation_table.py`.
 
                      put with delay            put
                           │                     │
@@ -146,7 +146,7 @@ class Job(Struct, gc=False, order=True):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the job is delayed until other jobs have ended (`workflows/dependencies.py`)."""
+        """Whether the job is delayed until other jobs have ended (`jobs/workflows/`)."""
         return self.deadline_ms >= WAITING_MS and self.state is JobState.DELAYED
 
     def time_left_ms(self, now_ms: int) -> int:
@@ -160,7 +160,7 @@ class Job(Struct, gc=False, order=True):
 
 
 class Value(Job, gc=False):
-    """A value that a framework has stored (`capacity/values.py`).
+    """A value that a framework has stored (`capacity/framework_results.py`).
 
     `key` is its unique key in UTF-8. `owner` is the user who stored it, or None if it is pinned.
     """

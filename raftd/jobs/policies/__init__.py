@@ -1,11 +1,13 @@
-"""The enforcement of tube policies.
+"""The enforcement of tube policies (docs/queues.md).
 
-A policy is consulted when a job is put, reserved, failed or finished, and when a timer fires. The
-per-job data that policies need is stored outside the job, so jobs that do not need it use no extra
-memory.
+A policy is consulted when a job is put, reserved, failed or finished, and when a timer fires, so a
+change also affects existing jobs. The exception is a job's time to live, which is fixed when the
+job enters the tube. The per-job data that policies need is stored outside the job, so jobs that do
+not need it use no extra memory.
 
-Read `enforcement.py` for size limits, retries, expiry and dead letters, and then `records.py` for
-the per-job data. `results.py` retains the results of finished jobs, and `tube_expiry.py` tracks
-unused tubes. `defaults.py` applies the default priority and time to run. Rate limits are applied in
+Functions that move, requeue or dead-letter a job expect the caller to have dequeued it.
+
+Read `retries.py`, `overflow_and_dead_letters.py` and `job_expiry.py` first, and then `records.py`
+for the per-job data. Each other module has one rule. The limit on concurrency is applied in
 `raftd/jobs/reservations.py`.
 """

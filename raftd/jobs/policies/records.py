@@ -1,89 +1,25 @@
-"""Per-job policy records: unique keys, attempts, time to live, and the state of dead jobs."""
+"""Per-job policy records: attempts, time to live, and the state of dead jobs."""
 
 from __future__ import annotations
 
-from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import Job
-from raftd.jobs.model.policy_record import PolicyRecord
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies.results import MAX_FINISHED_BYTES, MAX_OLD_FINISHED_BYTES, FinishedJob
+from raftd.jobs.policies import unique_keys
+from raftd.jobs.policies.retained_results import (
+    MAX_FINISHED_BYTES,
+    MAX_OLD_FINISHED_BYTES,
+    FinishedJob,
+)
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import groups
-from raftd.schema.levels import UNIQUE_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
-from raftd.schema.operations import Unique
+from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.policy import NO_POLICY, DeadReason
-
-
-def _get_or_create(queue: Queue, job: Job) -> PolicyRecord:
-    record = queue.policies.policy_records.get(job.id)
-    if record is None:
-        record = queue.policies.policy_records[job.id] = PolicyRecord()
-    return record
 
 
 def failed_attempts(queue: Queue, job: Job) -> int:
     """Return the number of failed attempts since the last reset. `job` must not be reserved."""
     return job.started_attempts - queue.policy_record(job).ignored_attempts
-
-
-# -- unique keys --------------------------------------------------------------------------------
-
-
-def find_unique_job(queue: Queue, tube: str, key: str) -> Job | None:
-    """Return the job that holds the unique key in the tube, or None if the key is free."""
-    job = queue.policies.unique.get((tube, key))
-    if job is not None and _has_expired_key(queue, job):
-        free_unique_key(queue, job)
-        return None
-    return job
-
-
-def read_unique_job(queue: Queue, tube: str, key: str, now_ms: int) -> Job | None:
-    """Return the job that holds the unique key at `now_ms`, without changing the state."""
-    if (value := queue.values.find(tube, key.encode())) is not None:
-        return value if now_ms < value.expires_ms else None
-    job = queue.policies.unique.get((tube, key))
-    return None if job is None or 0 < queue.policy_record(job).unique_until_ms <= now_ms else job
-
-
-def _has_expired_key(queue: Queue, job: Job) -> bool:
-    return 0 < queue.policy_record(job).unique_until_ms <= queue.now_ms
-
-
-def set_unique_key(queue: Queue, job: Job, unique: Unique) -> None:
-    record = _get_or_create(queue, job)
-    record.unique, record.until_reserved = unique.key, unique.until_reserved
-    record.unique_until_ms = queue.now_ms + unique.for_ms if unique.for_ms else 0
-    queue.policies.unique[job.tube.name, unique.key] = job
-    queue.policies.unique_key_bytes += text_bytes(unique.key)
-
-
-def free_unique_key(queue: Queue, job: Job, *, keep_key: bool = False) -> None:
-    """Release the job's unique key, if any, so that other jobs in the tube can use it.
-
-    If `keep_key` is set and the feature level is at least `UNIQUE_LEVEL`, the key stays in the
-    job's record so that `clear_dead_state` can reclaim it.
-    """
-    record = queue.policies.policy_records.get(job.id)
-    if record is None or not record.unique:
-        return
-    key = (job.tube.name, record.unique)
-    if queue.policies.unique.get(key) is job:
-        del queue.policies.unique[key]
-    if not keep_key or queue.level < UNIQUE_LEVEL:
-        queue.policies.unique_key_bytes -= text_bytes(record.unique)
-        record.unique = ""
-        record.unique_until_ms = 0
-        record.until_reserved = False
-
-
-def is_key_taken(queue: Queue, job: Job, tube: str) -> bool:
-    """Return whether another job in `tube` holds the unique key of `job`."""
-    key = queue.policy_record(job).unique
-    if not key or _has_expired_key(queue, job):
-        return False
-    return find_unique_job(queue, tube, key) not in (None, job)
 
 
 # -- time to live -------------------------------------------------------------------------------
@@ -92,7 +28,7 @@ def is_key_taken(queue: Queue, job: Job, tube: str) -> bool:
 def set_ttl(queue: Queue, job: Job, ttl_ms: int) -> None:
     """Give a job its own time to live, without starting it."""
     queue.policies.ttls[job.id] = ttl_ms
-    _get_or_create(queue, job)
+    queue.edit_policy_record(job)
 
 
 def find_ttl_ms(queue: Queue, job: Job) -> int:
@@ -107,7 +43,7 @@ def start_ttl(queue: Queue, job: Job, expires_ms: int = 0) -> None:
     A restored job keeps its original expiry time, `expires_ms`.
     """
     if ttl_ms := find_ttl_ms(queue, job):
-        record = _get_or_create(queue, job)
+        record = queue.edit_policy_record(job)
         record.expires_ms = expires_ms or queue.now_ms + ttl_ms
         queue.timers.add((record.expires_ms, Kind.EXPIRE, job.id))
 
@@ -126,7 +62,7 @@ def cancel_expiry(queue: Queue, job: Job) -> None:
 def job_reserved(queue: Queue, job: Job) -> None:
     """Free the unique key of `job` if it applies only until the first reservation."""
     if queue.policy_record(job).until_reserved:
-        free_unique_key(queue, job)
+        unique_keys.free_unique_key(queue, job)
 
 
 def job_kicked(queue: Queue, job: Job) -> None:
@@ -137,7 +73,7 @@ def job_kicked(queue: Queue, job: Job) -> None:
         return
     cancel_expiry(queue, job)
     if job.started_attempts or record is not None:
-        record = _get_or_create(queue, job)
+        record = queue.edit_policy_record(job)
         record.ignored_attempts = job.started_attempts
         if record.origin == job.tube.name:  # otherwise it stays a dead letter
             clear_dead_state(queue, job)
@@ -161,7 +97,7 @@ def retain_result(queue: Queue, job: Job, result: bytes, owner: str, parent: int
 def job_removed(queue: Queue, job: Job) -> None:
     """Discard the policy record of a job that no longer exists."""
     cancel_expiry(queue, job)
-    free_unique_key(queue, job)
+    unique_keys.free_unique_key(queue, job)
     record = queue.policies.policy_records.discard(job.id)
     if record is not None and record.dead_reason:
         add_to_dead_count(queue, job.tube, -1)
@@ -172,8 +108,8 @@ def job_died(queue: Queue, job: Job, reason: DeadReason) -> None:
     queue.policies.died += 1
     queue.policies.ttls.discard(job.id)  # it must not expire again as a dead letter
     cancel_expiry(queue, job)
-    record = _get_or_create(queue, job)
-    free_unique_key(queue, job, keep_key=True)
+    record = queue.edit_policy_record(job)
+    unique_keys.free_unique_key(queue, job, keep_key=True)
     if not record.dead_reason:  # a job can die again in a dead letter tube that has a policy
         add_to_dead_count(queue, job.tube, 1)
     record.dead_reason, record.died_ms = reason, queue.now_ms
@@ -185,10 +121,10 @@ def move_job(queue: Queue, job: Job, target: Tube) -> None:
 
     Unless the job is being dead-lettered, the caller must then call `clear_dead_state`.
     """
-    record = _get_or_create(queue, job)
+    record = queue.edit_policy_record(job)
     record.ignored_attempts = job.started_attempts
     cancel_expiry(queue, job)
-    free_unique_key(queue, job, keep_key=True)
+    unique_keys.free_unique_key(queue, job, keep_key=True)
     is_dead = record.dead_reason != ""
     _update_counts(job.tube, job, -1, is_dead)
     groups.move(queue, job, target)
@@ -208,8 +144,10 @@ def clear_dead_state(queue: Queue, job: Job) -> None:
     add_to_dead_count(queue, job.tube, -(record.dead_reason != ""))
     record.dead_reason = record.origin = ""
     record.died_ms = record.attempts = 0
-    if _has_expired_key(queue, job) or is_key_taken(queue, job, job.tube.name):
-        free_unique_key(queue, job)
+    if unique_keys.has_expired_key(queue, job) or unique_keys.is_key_taken(
+        queue, job, job.tube.name
+    ):
+        unique_keys.free_unique_key(queue, job)
     elif record.unique:
         queue.policies.unique[job.tube.name, record.unique] = job
 

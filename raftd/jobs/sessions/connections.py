@@ -9,15 +9,15 @@ from collections.abc import Iterable
 
 from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
-from raftd.jobs.budget import COSTS_BEFORE_LEVEL_2
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import ConnectionSession, GatewayState
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import enforcement, tube_expiry
+from raftd.jobs.policies import retries, tube_expiry
 from raftd.jobs.sessions import clients
 from raftd.jobs.state import Queue
+from raftd.jobs.step_budget import COSTS_BEFORE_LEVEL_2
 from raftd.jobs.tracking import attempts
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
@@ -242,7 +242,7 @@ def close_sessions(queue: Queue) -> None:
             reservations.end_reservation(queue, job)
             if is_released:
                 queue.edit_activity(job).releases += 1
-                enforcement.requeue(queue, job, 0, JobEventKind.RELEASED, None)
+                retries.requeue(queue, job, 0, JobEventKind.RELEASED, None)
             else:
                 attempts.record_failure(queue, job, session.name, "the worker disconnected")
-                enforcement.job_failed(queue, job, 0, JobEventKind.REQUEUED, None)
+                retries.job_failed(queue, job, 0, JobEventKind.REQUEUED, None)

@@ -11,12 +11,12 @@ from typing import Annotated, Literal
 import msgspec
 
 from raftd.jobs.auth.users import Token
-from raftd.jobs.capacity.space import Space
+from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.model.group import GroupRules
 from raftd.jobs.model.job import JobState, StoredBody
 from raftd.jobs.model.tube import Lease
-from raftd.jobs.policies.results import FinishedJob
+from raftd.jobs.policies.retained_results import FinishedJob
 from raftd.jobs.tracking.job_details import AttemptState, JobDetails
 from raftd.jobs.tracking.outcomes import Ending
 from raftd.schema.commands import LowMemory, Settings

@@ -14,8 +14,8 @@ from operator import attrgetter
 from raftd.errors import UNDECODABLE, CorruptionError, TooOld
 from raftd.jobs import placement
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity import upkeep, values
-from raftd.jobs.capacity.kept import KINDS
+from raftd.jobs.capacity import framework_results, kept_data_eviction
+from raftd.jobs.capacity.kept_data import KINDS
 from raftd.jobs.containers.schedule_table import Schedule
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
@@ -34,8 +34,8 @@ from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import records
 from raftd.jobs.sessions import waits
 from raftd.jobs.snapshot import format as p
-from raftd.jobs.workflows import dependencies, groups
-from raftd.jobs.workflows.state import Parent
+from raftd.jobs.workflows import groups, parents_and_replacements
+from raftd.jobs.workflows.tables import Parent
 from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_4_LEVEL
 
 
@@ -170,7 +170,7 @@ class Loader:
             case p.SpacePiece() | p.ValuesPiece() | p.OwnedEndingsPiece() | p.ScheduleOwnersPiece():
                 self._load_capacity(piece)
             case p.EndPiece():
-                upkeep.restore(machine)
+                kept_data_eviction.restore(machine)
                 machine.clients.detaching.update(
                     (number, machine.clients.sessions[number]) for number in self._detaching
                 )
@@ -262,7 +262,7 @@ class Loader:
             case p.ParentIdsPiece():
                 for id, _ in piece.rows:
                     if machine.jobs[id].state is JobState.BURIED:
-                        dependencies.count_buried(machine, machine.jobs[id], 1)
+                        parents_and_replacements.count_buried(machine, machine.jobs[id], 1)
 
     def _load_tracking(self, piece: p.TrackingPiece) -> None:
         tracking = self._machine.tracking
@@ -287,7 +287,9 @@ class Loader:
             case p.ValuesPiece():
                 for id, key, owner in piece.rows:
                     job = machine.jobs[id]
-                    values.convert(machine, job, job.due_ms, key, owner and self._share(owner))
+                    framework_results.convert(
+                        machine, job, job.due_ms, key, owner and self._share(owner)
+                    )
             case p.OwnedEndingsPiece():
                 for row in piece.rows:
                     machine.tracking.endings.load(*row)
@@ -319,7 +321,7 @@ class Loader:
                 parent.cancelled_up_to = piece.cancelled_up_to
                 parent.children.extend(piece.children)
                 workflows.child_count += len(piece.children)
-                dependencies.set_timer(machine, piece.id, piece.timer_ms)
+                parents_and_replacements.set_timer(machine, piece.id, piece.timer_ms)
             case p.ReplacementsPiece():
                 workflows.replacements.update(piece.rows)
 

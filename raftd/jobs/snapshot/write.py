@@ -18,10 +18,10 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import JobState, StoredBody, Value
 from raftd.jobs.model.session import AnySession, ConnectionSession, Wait
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies.results import OLD_FIELDS
+from raftd.jobs.policies.retained_results import OLD_FIELDS
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue
-from raftd.jobs.workflows.state import Workflows
+from raftd.jobs.workflows.tables import Workflows
 from raftd.limits import LIMITS, MAX_KEY_LENGTH, MIN_STORED_BODY_BYTES
 from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_4_LEVEL, downgrade
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftd.jobs.model.job import Job, JobState, StoredBody
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.error_kinds import classify, find_last_error
-from raftd.jobs.workflows import dependencies
+from raftd.jobs.workflows import parents_and_replacements
 from raftd.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS
 from raftd.schema.search import Search
 
@@ -97,7 +97,7 @@ def _has_state(queue: Queue, job: Job, search: Search) -> bool:
 def _find_parent_id(queue: Queue, job: Job, search: Search) -> int | None:
     """Return the job's parent. Only a search for dead jobs includes children that have ended."""
     if search.includes_dead_letters or search.origin:
-        return dependencies.find_parent_id(queue, job)
+        return parents_and_replacements.find_parent_id(queue, job)
     return queue.workflows.parent_ids.get(job.id)
 
 

@@ -18,12 +18,12 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.jobs.budget import COSTS
-from raftd.jobs.capacity.space import MAX_KEPT_DIVISOR
+from raftd.jobs.capacity.allowances import MAX_KEPT_DIVISOR
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import JobState
-from raftd.jobs.policies.results import FinishedJob
+from raftd.jobs.policies.retained_results import FinishedJob
 from raftd.jobs.state import AddressedReply
+from raftd.jobs.step_budget import COSTS
 from raftd.jobs.tracking.search import select_jobs
 from raftd.limits import (
     DEFAULT_JOB_BYTES,

@@ -18,8 +18,8 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.jobs.budget import COSTS, StepBudget
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.step_budget import COSTS, StepBudget
 from raftd.limits import LIMITS, MAX_JOB_BYTES
 from raftd.node.gateway.batches import Gateway
 from raftd.raft.core import Raft
@@ -29,7 +29,7 @@ from raftd.raft.ready import HardState
 from raftd.raft.state import RaftConfig
 from raftd.schema import commands as c
 from raftd.schema.replies import Inserted, Reserved
-from raftd.storage.records import encode_batch
+from raftd.storage.segment_format import encode_batch
 from raftd.wire import peer
 from raftd.wire.frames import FrameDecoder
 from raftd.wire.line import LineParser

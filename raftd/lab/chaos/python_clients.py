@@ -17,7 +17,7 @@ import msgspec
 
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.client.blocking import Client
-from raftd.client.core.session import Core
+from raftd.client.core.core import Core
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import LostReservation, OutcomeUnknown, TimedOut, Unreachable
 from raftd.client.url import HostPort

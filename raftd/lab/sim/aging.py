@@ -15,7 +15,7 @@ from raftd.lab.sim.plan import SimOptions
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Base
 from raftd.storage.filesystem import FileSystem, write_and_sync
-from raftd.storage.records import new_id
+from raftd.storage.segment_format import new_id
 from raftd.storage.snapshots import Meta, encode, snapshot_path
 from raftd.storage.vote import Identity, VoteFile
 

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from raftd.jobs.budget import COSTS, Costs
+from raftd.jobs.step_budget import COSTS, Costs
 from raftd.lab.sim.environment.network import NetworkConditions
 from raftd.schema.levels import FEATURE_LEVEL
 

@@ -6,7 +6,7 @@ slots for an id until a member admits it, or until it can bootstrap a new cluste
 This package performs no I/O. Its objects are polled periodically, and reach other slots and DNS
 through an interface that `raftd/server/membership/` and the simulator implement.
 
-Read `requests.py` for that interface, then `newcomer.py` and `manager.py` for the two sides of the
-exchange. `scale_down.py` removes members whose machines no longer exist, and `changes.py` executes
-and audits the changes.
+Read `join_requests.py` for that interface, then `newcomer.py` and `id_assignment.py` for the two
+sides of the exchange. `scale_down.py` removes members whose machines no longer exist, and
+`changes.py` executes and audits the changes.
 """

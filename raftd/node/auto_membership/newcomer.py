@@ -10,7 +10,7 @@ from msgspec import structs
 
 from raftd.common.note import Note
 from raftd.limits import UNTRUSTED_TEXT_CHARACTERS
-from raftd.node.auto_membership.requests import (
+from raftd.node.auto_membership.join_requests import (
     Lookup,
     Replies,
     SlotConfig,

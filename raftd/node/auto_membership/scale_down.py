@@ -11,7 +11,7 @@ from functools import partial
 from raftd.common.addresses import SLOTS
 from raftd.common.note import Note
 from raftd.node.auto_membership.changes import change_membership
-from raftd.node.auto_membership.requests import Lookup, SlotConfig, SlotNetwork
+from raftd.node.auto_membership.join_requests import Lookup, SlotConfig, SlotNetwork
 from raftd.node.node import Node
 from raftd.raft.admin_results import AdminResult
 from raftd.raft.messages import RemoveMember

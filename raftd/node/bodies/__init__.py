@@ -11,7 +11,7 @@ Invariants (`docs/reference/rules.md`):
 - A client receives only a body whose checksum matches, and its replies stay in order (I44).
 - Damage costs only the jobs of which no running node has an intact copy (I54, I55).
 
-Read `writer.py` for the way to the disk, and `reader.py` and `replies.py` for the way back.
-`scrub.py` looks for damage, `copies.py` fetches a body from another node, and `repair.py` empties
-the damaged files.
+Read `writer.py` for the way to the disk, and `reader.py` and `held_replies.py` for the way back.
+`scrub.py` looks for damage, `fetch_from_peer.py` fetches a body from another node, and
+`file_repair.py` empties the damaged files.
 """

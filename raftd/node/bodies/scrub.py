@@ -1,7 +1,8 @@
 """Read all body files from time to time, to find damage while other nodes still have copies.
 
 A pass compares each file on the disk with its checksum, and marks the damaged files for
-`repair.py`. A background pass is slow; one that an operator starts reads as fast as the disk can.
+`file_repair.py`. A background pass is slow; one that an operator starts reads as fast as the disk
+can.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from raftd.node.bodies.repair import BodyRepair
+from raftd.node.bodies.file_repair import BodyRepair
 from raftd.node.environment import Environment
 from raftd.node.state import NodeState
 from raftd.storage.bodies import BodyFile

@@ -1,7 +1,7 @@
 """Move large bodies from memory to body files, and rewrite the files that are mostly unused.
 
 A file is rewritten by loading its bodies into memory, from where they are written like new bodies.
-The next snapshot then no longer needs the file. For damaged files, see `repair.py`.
+The next snapshot then no longer needs the file. For damaged files, see `file_repair.py`.
 
 One task runs at a time. It is a generator that yields each disk operation and receives its result,
 and the node keeps applying entries in between.

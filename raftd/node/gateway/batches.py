@@ -19,8 +19,8 @@ from math import inf
 import msgspec
 
 from raftd.common.histogram import COUNTS, LATENCIES, Histogram
-from raftd.jobs.budget import ABANDON_SESSION_STEPS, BASE_COST_COMMANDS, Costs, StepBudget
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.step_budget import ABANDON_SESSION_STEPS, BASE_COST_COMMANDS, Costs, StepBudget
 from raftd.limits import Limits
 from raftd.node.gateway.ordered_channel import (
     ChannelState,

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from raftd.jobs.budget import LINE_STEPS, RESULT_BYTES_PER_STEP
-from raftd.jobs.capacity import values
+from raftd.jobs.capacity import framework_results
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import JobState, Value
+from raftd.jobs.step_budget import LINE_STEPS, RESULT_BYTES_PER_STEP
 from raftd.limits import MAX_WAIT_MS, MAX_WAITS
 from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.node.state import NodeState
@@ -63,8 +63,10 @@ def find_outcome(
 
 
 def _find_value(machine: StateMachine, tube: str, key: str, now_ms: int) -> Waited:
-    if (value := values.find(machine, tube, key, now_ms)) is None:
-        return Waited("removed" if values.was_evicted(machine, tube, key) else "pending", tube)
+    if (value := framework_results.find(machine, tube, key, now_ms)) is None:
+        return Waited(
+            "removed" if framework_results.was_evicted(machine, tube, key) else "pending", tube
+        )
     return Waited("done", tube, result=value.body if isinstance(value.body, bytes) else None)
 
 

@@ -10,15 +10,15 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from raftd.jobs.budget import (
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.queries import Query
+from raftd.jobs.step_budget import (
     BASE_COST_COMMANDS,
     LINE_STEPS,
     READ_ITEM_STEPS,
     READ_STEPS,
     SCANNED_STEPS,
 )
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.queries import Query
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import operations
 from raftd.schema.commands import (

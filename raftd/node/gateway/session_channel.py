@@ -81,7 +81,10 @@ class SessionChannel(CommandQueue):
         self._queue(command)
 
     def repeat_reserve(self, reply: r.Reply) -> r.Reply | None:
-        """Repeat the request, which then reserves other jobs (`jobs/handlers/requests.py`)."""
+        """Repeat the request, which then reserves other jobs.
+
+        See `jobs/handlers/request_deduplication.py`.
+        """
         request = self._reserves.get(reply.id) if type(reply) is r.RequestReply else None
         if request is None or type(request.what) is not operations.Reserve:
             return reply

@@ -6,7 +6,7 @@ down, which could otherwise not catch up when they return.
 
 from __future__ import annotations
 
-from raftd.jobs.capacity import sizes, upkeep
+from raftd.jobs.capacity import restrictions, sizes
 from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.jobs.machine import StateMachine
 from raftd.node.monitoring.memory_use import is_near_limit
@@ -33,7 +33,7 @@ def find_memory_change(
     if not is_near_limit(estimate_shared_bytes(machine), limit.size_bytes, machine.is_memory_low):
         return LowMemory(False) if machine.is_memory_low else None
     if not machine.is_memory_low:
-        return upkeep.restrict_growth(machine, limit.size_bytes)
+        return restrictions.restrict_growth(machine, limit.size_bytes)
     max_bytes, finished = int(limit.size_bytes * _RETAINED), machine.policies.finished
     keys = _count_excess(len(machine.keys.used), machine.keys.bytes, max_bytes)
     result_bytes = len(finished.jobs) * sizes.RESULT + finished.bytes

@@ -14,8 +14,8 @@ from raftd.limits import MIN_FREE_DISK_BYTES, TICK_MS
 from raftd.node.config import NodeConfig
 from raftd.node.leader.memory_limit import find_memory_change
 from raftd.node.peers.admission import Admission
-from raftd.node.peers.levels import FeatureLevels
-from raftd.node.peers.positions import Positions
+from raftd.node.peers.feature_levels import FeatureLevels
+from raftd.node.peers.rollback_detection import Positions
 from raftd.raft.core import Raft
 from raftd.raft.messages import Configuration, EntryKind
 from raftd.schema.commands import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftd.common.note import Note
-from raftd.jobs.capacity.space import SUFFICIENT_PERCENT
+from raftd.jobs.capacity.allowances import SUFFICIENT_PERCENT
 from raftd.limits import TICK_MS
 from raftd.node.state import NodeState
 from raftd.schema.commands import MemoryLimit

@@ -4,6 +4,7 @@ Raft assumes that a node never forgets its votes or the entries that it has ackn
 restored or cloned disk violates that assumption, so a peer's hello is checked before any of its
 messages reach Raft (R28, R36).
 
-Read `admission.py` for the checks of identity, then `positions.py` for outdated disks. `levels.py`
-tracks the peers' feature levels, and `dialling.py` selects the peers to connect to.
+Read `admission.py` for the checks of identity, then `rollback_detection.py` for outdated disks.
+`feature_levels.py` tracks the peers' feature levels, and `dialling.py` selects the peers to connect
+to.
 """

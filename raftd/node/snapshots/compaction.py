@@ -23,8 +23,8 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
 from raftd.limits import SNAPSHOT_LOG_BYTES, TICK_MS
-from raftd.node.bodies.copies import BodyCopies
-from raftd.node.bodies.repair import BodyRepair
+from raftd.node.bodies.fetch_from_peer import BodyCopies
+from raftd.node.bodies.file_repair import BodyRepair
 from raftd.node.bodies.writer import BodyWriter
 from raftd.node.snapshots.backups import Backups, OnBackup
 from raftd.node.snapshots.disk_space import DiskSpaceMonitor
@@ -364,7 +364,7 @@ class Compaction:
             else self._purge_index
         )
         min_needed_index = (
-            self._raft.leadership.min_needed_index if self._raft.is_leader else purge_index
+            self._raft.replication.min_needed_index if self._raft.replication else purge_index
         )
         self._purges_delayed = self._purges_delayed + 1 if min_needed_index < purge_index else 0
         index = (

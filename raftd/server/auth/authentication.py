@@ -17,7 +17,7 @@ from raftd.pki.uris import find_node, find_user
 from raftd.schema.users import Login
 from raftd.server.auth.login_failures import Failures, failure_keys
 from raftd.server.auth.password_queue import PasswordQueue
-from raftd.server.auth.permissions import Permissions
+from raftd.server.auth.read_permissions import Permissions
 from raftd.server.runtime.sockets import is_secure, source_key
 from raftd.wire.validation import is_user_name
 

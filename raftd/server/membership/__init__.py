@@ -4,7 +4,7 @@ A node needs an id and a list of members before it can start. `manual_join.py` i
 where the operator chooses the id.
 
 With automatic membership, the cluster chooses the id. The decisions are in
-`raftd/node/auto_membership/`, and this package provides their I/O. Read `requests.py` for
-connections and DNS lookups, then `newcomer.py` and `member.py`, which run before and after the node
-has an id.
+`raftd/node/auto_membership/`, and this package provides their I/O. Read `join_connections.py` for
+connections and DNS lookups, then `newcomer_service.py` and `member_service.py`, which run before
+and after the node has an id.
 """

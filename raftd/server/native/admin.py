@@ -24,7 +24,7 @@ from raftd.raft.messages import (
 )
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.server.auth.permissions import (
+from raftd.server.auth.read_permissions import (
     check_operator,
 )
 from raftd.server.connection import ClientConnection

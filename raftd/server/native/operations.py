@@ -17,7 +17,7 @@ from raftd.node.state import NodeState
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.server.auth.permissions import (
+from raftd.server.auth.read_permissions import (
     PermissionsGetter,
     hide_unreadable_origin,
     keep_hidden_dead_letter,

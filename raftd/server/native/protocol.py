@@ -14,7 +14,7 @@ from raftd.common.addresses import is_loopback
 from raftd.common.clock import Clock
 from raftd.errors import FrameError
 from raftd.jobs.auth.permissions import Need
-from raftd.jobs.budget import CRON_STEPS, LONG_REPLY_STEPS
+from raftd.jobs.step_budget import CRON_STEPS, LONG_REPLY_STEPS
 from raftd.limits import (
     MAX_SEARCHED_BYTES,
     MAX_SILENCE_S,
@@ -40,7 +40,7 @@ from raftd.schema.levels import (
     required_level,
 )
 from raftd.schema.users import find_operator_methods
-from raftd.server.auth.permissions import (
+from raftd.server.auth.read_permissions import (
     Permissions,
     is_login_valid,
     submit_login,

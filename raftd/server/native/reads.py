@@ -11,7 +11,7 @@ import msgspec
 
 from raftd.jobs.auth.permissions import Need
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity.values import was_evicted
+from raftd.jobs.capacity.framework_results import was_evicted
 from raftd.jobs.containers.schedule_table import without_body
 from raftd.jobs.handlers import replay
 from raftd.jobs.handlers.schedules import with_defaults
@@ -19,11 +19,11 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.group import MAX_COMPARED_GROUPS
 from raftd.jobs.model.job import Job, JobState, Value
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies.records import read_unique_job
+from raftd.jobs.policies.unique_keys import read_unique_job
 from raftd.jobs.queries import Query
 from raftd.jobs.sessions.waits import find_running_since_ms
 from raftd.jobs.tracking import attempts
-from raftd.jobs.workflows import dependencies
+from raftd.jobs.workflows import parents_and_replacements
 from raftd.jobs.workflows.groups import find_next
 from raftd.limits import MAX_CHILDREN_SCANNED, MAX_COUNTED_JOBS
 from raftd.node.gateway.ordered_channel import scan_nothing
@@ -31,7 +31,7 @@ from raftd.node.state import NodeState
 from raftd.schema.operations import Selection
 from raftd.schema.replies import NotAuthorized
 from raftd.schema.users import ALL_TUBES, Grant, Quota, Right
-from raftd.server.auth.permissions import (
+from raftd.server.auth.read_permissions import (
     Permissions,
     PermissionsGetter,
     estimate_scan_steps,
@@ -200,7 +200,7 @@ def describe_job(
         ),
         job.key.decode() if type(job) is Value else record.unique,
         machine.workflows.find_group_name(job.id),
-        dependencies.find_parent_id(machine, job),
+        parents_and_replacements.find_parent_id(machine, job),
         machine.workflows.describe_children(job.id),
         find_wait_reason(machine, job),
     )

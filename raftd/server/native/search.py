@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.jobs.budget import SCANNED_STEPS, SEARCH_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import StoredBody
+from raftd.jobs.step_budget import SCANNED_STEPS, SEARCH_STEPS
 from raftd.jobs.tracking.search import body_contains, select_jobs
 from raftd.limits import MAX_FOUND_JOBS, MAX_SEARCHED_BYTES
 from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.schema.replies import NotAuthorized
-from raftd.server.auth.permissions import PermissionsGetter
+from raftd.server.auth.read_permissions import PermissionsGetter
 from raftd.server.native.reads import describe_job
 from raftd.wire import client as w
 

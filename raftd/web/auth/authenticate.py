@@ -11,7 +11,7 @@ from raftd.common.passwords import TOKEN_PREFIX
 from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.auth.authentication import Authentication
-from raftd.server.auth.permissions import Permissions, is_login_valid
+from raftd.server.auth.read_permissions import Permissions, is_login_valid
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.sockets import is_secure
 from raftd.web.auth.cookies import CSRF_HEADER, BrowserSession, BrowserSessions

@@ -17,7 +17,7 @@ from hashlib import sha256
 from raftd.common.clock import Clock
 from raftd.node.node import Node
 from raftd.schema.users import Login
-from raftd.server.auth.permissions import Permissions
+from raftd.server.auth.read_permissions import Permissions
 
 #: The maximum duration of a session in seconds.
 SESSION_LIFETIME_S = 12 * 3600

@@ -2,5 +2,5 @@
 
 The page is a static application that makes changes through `/v1` and receives updates through one
 event stream. Read `static.py` for the files, `summary.py` for the stream, and then `workers.py`,
-`attention.py` and `symptoms.py` for parts of its contents.
+`attention_list.py` and `attention_rules.py` for parts of its contents.
 """

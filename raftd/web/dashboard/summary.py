@@ -21,11 +21,11 @@ from raftd.common.clock import Clock
 from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, count_stored_results
 from raftd.node.node import Node
-from raftd.server.auth.permissions import Permissions
-from raftd.server.reporter import EventReporter
+from raftd.server.auth.read_permissions import Permissions
+from raftd.server.event_reporter import EventReporter
 from raftd.server.runtime.slices import run_in_slices
-from raftd.web.dashboard.attention import Attention, AttentionView
-from raftd.web.dashboard.symptoms import Symptom
+from raftd.web.dashboard.attention_list import Attention, AttentionView
+from raftd.web.dashboard.attention_rules import Symptom
 from raftd.web.dashboard.workers import WorkerView, list_workers
 from raftd.web.http.routing import read_query, route
 from raftd.web.http.site import HttpRequest

@@ -19,7 +19,7 @@ from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.fallback import to_commands
 from raftd.schema.users import Login
-from raftd.server.auth.permissions import Permissions, submit_login
+from raftd.server.auth.read_permissions import Permissions, submit_login
 from raftd.server.auth.refusals import explain, explain_commands
 from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.site import HttpRequest, do_nothing

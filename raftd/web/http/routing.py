@@ -20,7 +20,7 @@ from raftd.config import Dashboard
 from raftd.errors import UNDECODABLE
 from raftd.jobs.auth.permissions import Need
 from raftd.node.node import Node
-from raftd.server.auth.permissions import Permissions
+from raftd.server.auth.read_permissions import Permissions
 from raftd.server.auth.refusals import OPERATE, READ_ALL, explain
 from raftd.web.auth.cookies import CSRF_HEADER
 from raftd.web.http.problems import Rejected

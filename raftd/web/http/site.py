@@ -26,7 +26,7 @@ from raftd.limits import MAX_HTTP_BODY_BYTES
 from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.auth.authentication import Authentication
-from raftd.server.auth.permissions import Permissions
+from raftd.server.auth.read_permissions import Permissions
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
 from raftd.server.runtime.sockets import unsent, write_immediately

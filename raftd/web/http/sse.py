@@ -10,7 +10,7 @@ from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
 from raftd.node.node import Node
-from raftd.server.auth.permissions import Permissions
+from raftd.server.auth.read_permissions import Permissions
 from raftd.web.http.problems import Rejected
 from raftd.web.http.site import HttpRequest, StreamedReply
 

@@ -1,4 +1,4 @@
-// What needs attention. The node finds the symptoms and words them (`dashboard/symptoms.py`).
+// What needs attention. The node finds and words the symptoms (`dashboard/attention_rules.py`).
 
 import { h } from "./h.js";
 import { link, mark, quiet, tubeAddress } from "./parts.js";

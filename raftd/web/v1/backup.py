@@ -8,7 +8,7 @@ from zope.interface import implementer
 from raftd.common.clock import Clock
 from raftd.node.node import Node
 from raftd.raft.messages import Snapshot
-from raftd.server.auth.permissions import check_operator
+from raftd.server.auth.read_permissions import check_operator
 from raftd.server.runtime.deferreds import back_up
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RAW, RequiredPermission, RoutedRequest, route

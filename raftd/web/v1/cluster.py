@@ -18,7 +18,7 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 from raftd.schema import commands as c
-from raftd.server.auth.permissions import check_operator
+from raftd.server.auth.read_permissions import check_operator
 from raftd.server.native.admin import describe_members, execute_audited
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, route

@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job, JobState
-from raftd.jobs.policies.records import read_unique_job
+from raftd.jobs.policies.unique_keys import read_unique_job
 from raftd.jobs.tracking.attempts import find_time_limit_ms
 from raftd.limits import (
     HTTP_REPLY_TIMEOUT_S,

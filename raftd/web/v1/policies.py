@@ -16,7 +16,7 @@ from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_REPLAY_JOBS, MAX_SE
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy, PolicyChange
-from raftd.server.auth.permissions import (
+from raftd.server.auth.read_permissions import (
     estimate_scan_steps,
     hide_unreadable_dead_letter,
     hide_unreadable_origin,

@@ -7,15 +7,15 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from raftd.jobs.budget import CRON_STEPS
 from raftd.jobs.containers.schedule_table import Schedule, without_body
 from raftd.jobs.handlers.schedules import with_defaults
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.step_budget import CRON_STEPS
 from raftd.limits import MAX_SCHEDULES
 from raftd.node.leader.cron import find_time_problem
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.server.auth.permissions import estimate_scan_steps
+from raftd.server.auth.read_permissions import estimate_scan_steps
 from raftd.web.http.exchange import Exchange
 from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import RoutedRequest, route

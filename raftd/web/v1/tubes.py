@@ -21,7 +21,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
-from raftd.server.auth.permissions import estimate_scan_steps
+from raftd.server.auth.read_permissions import estimate_scan_steps
 from raftd.server.context import ServerContext
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.group import MAX_COMPARED_GROUPS
-from raftd.jobs.workflows.state import Parent
+from raftd.jobs.workflows.tables import Parent
 from raftd.limits import (
     MAX_CHILDREN_SCANNED,
     MAX_FOUND_JOBS,

@@ -1,9 +1,8 @@
 """The reservation of a worker's jobs: prefetching and bursts.
 
-By default, a worker subscribes to its tubes. `window.py` decides how many jobs to prefetch, and
-`prefetch.py` applies that decision to the subscription. A prefetched job that does not start soon
-is handed back, so it never waits behind a slow job for long.
+By default, a worker subscribes to its tubes, and `prefetch.py` decides how many jobs to prefetch. A
+prefetched job that does not start soon is handed back, so it never waits behind a slow job for
+long.
 
-With `--burst`, a worker requests jobs one at a time. `burst.py` and `dependencies.py` decide when
-the burst ends.
+With `--burst`, a worker requests jobs one at a time. `burst.py` decides when the burst ends.
 """

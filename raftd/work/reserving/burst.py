@@ -1,15 +1,133 @@
-"""Reserve jobs until none is ready."""
+"""Reserve jobs until none is ready, and none that waits for other jobs can still run.
+
+A burst relies on other workers for the jobs that they have reserved, and for children in other
+tubes. It waits neither for a delay nor for an operator, even indirectly.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Callable, Container, Sequence
+from functools import partial
 from typing import Any
 
-from raftd.client import AsyncClient, Client
+from raftd.client import AsyncClient, Children, Client, GroupStats, JobInfo, Refused, Stats
+from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import tubes as tube_calls
+from raftd.client.calls.base import Call, Cursor, Page, T
+from raftd.limits import MAX_GROUPS_LISTED
 from raftd.work.bridge import resolve
 from raftd.work.options import log
 from raftd.work.policy_reader import PolicyReader
-from raftd.work.reserving.dependencies import DependentJobs
+
+#: Number of a parent's pending children in one tube that are examined.
+_MAX_CHILDREN = 100
+#: Parents that are nested more deeply are assumed to make progress.
+_MAX_DEPTH = 20
+
+
+class DependentJobs:
+    """The blocked and waiting jobs of `tubes`. Without `trusts_others`, no other worker counts."""
+
+    def __init__(
+        self, client: Client | AsyncClient, tubes: Sequence[str], trusts_others: bool
+    ) -> None:
+        self._client = client
+        self._tubes = list(tubes)
+        self._trusts_others = trusts_others
+        #: The job that the last call has found, so that the next call needs no search.
+        self._awaited: JobInfo | None = None
+
+    async def find_expected(self, unreadable: Container[str] = ()) -> str:
+        """Describe a job or group that can still become available, or return ""."""
+        if self._awaited is not None and await self._is_still_expected(self._awaited):
+            return _describe(self._awaited)
+        for tube in [tube for tube in self._tubes if tube not in unreadable]:
+            try:
+                if description := await self._find_in(tube):
+                    return description
+            except Refused:  # the user may not read the tube, or the cluster is too old
+                self._tubes.remove(tube)
+        return ""
+
+    async def _is_still_expected(self, old: JobInfo) -> bool:
+        job = self._awaited = await resolve(self._client.peek(old.id))
+        if job is None or job.state != "delayed":
+            return False
+        return job.children != old.children or await self._can_proceed(job, 0)
+
+    async def _find_in(self, tube: str) -> str:
+        stats: Stats | None = await resolve(self._client.stats(tube))
+        if stats is None or stats.pause_left:
+            return ""
+        if self._trusts_others and stats.blocked and stats.reserved:
+            groups = await self._read_groups(tube)
+            if len(groups) < stats.groups or any(g.blocked and g.reserved for g in groups):
+                return f"the blocked jobs in tube {tube}"
+        if stats.delayed:
+            async for job in self._search(tube, 0):
+                if await self._can_proceed(job, 0):
+                    self._awaited = job
+                    return _describe(job)
+        return ""
+
+    async def _can_proceed(self, job: JobInfo, depth: int) -> bool:
+        """Return whether workers alone will complete a job."""
+        if job.state == "buried" or (job.state == "delayed" and job.left):
+            return False
+        if job.waits_for == "group":
+            groups = await self._read_groups(job.tube)
+            return not any(g.name == job.group and g.blocked and not g.reserved for g in groups)
+        if job.waits_for == "predecessor":
+            stats = await resolve(self._client.stats(job.tube))
+            return self._trusts_others and stats is not None and stats.reserved > 0
+        if job.waits_for == "children" and job.children is not None:
+            return await self._can_children_end(job.id, job.children, depth)
+        return True
+
+    async def _can_children_end(self, parent: int, children: Children, depth: int) -> bool:
+        if children.is_open or children.buried:
+            return False
+        if not children.pending or depth == _MAX_DEPTH:
+            return True
+        if not self._trusts_others:
+            return False
+        async for stats in self._read_pages(partial(tube_calls.tubes, False), ""):
+            if not (stats.blocked or stats.delayed or stats.pause_left):
+                continue
+            examined = 0
+            async for child in self._search(stats.tube, parent):
+                is_paused = stats.pause_left and child.state != "reserved"
+                if is_paused or not await self._can_proceed(child, depth + 1):
+                    return False
+                if (examined := examined + 1) == _MAX_CHILDREN:
+                    break
+        return True
+
+    async def _read_groups(self, tube: str) -> list[GroupStats]:
+        groups: list[GroupStats] = await resolve(self._client.groups(tube, MAX_GROUPS_LISTED))
+        return groups
+
+    def _search(self, tube: str, parent: int) -> AsyncIterator[JobInfo]:
+        """Return the pending children of `parent`, or the delayed jobs if it is 0."""
+        search = job_calls.check_search(
+            tube, "" if parent else "delayed", "", "", None, "", "", parent
+        )
+        return self._read_pages(partial(job_calls.find, search, body_bytes=0), parent)
+
+    async def _read_pages(
+        self, read: Callable[[Cursor], Call[Page[T, Cursor]]], after: Cursor
+    ) -> AsyncIterator[T]:
+        last: Cursor | None = after
+        while last is not None:
+            items, last = await resolve(self._client._call(read(last)))
+            for item in items:
+                yield item
+
+
+def _describe(job: JobInfo) -> str:
+    cause = f"the {job.waits_for} of " if job.waits_for else ""
+    return f"{cause}job {job.id} in tube {job.tube}"
+
 
 #: Seconds to wait for the first connection. A burst must end, even if the URL is wrong.
 _CONNECT_TIMEOUT_S = 15.0

@@ -136,14 +136,14 @@ def _run(
         return status
 
     if not all(map(is_async, functions.values())):
-        from raftd.work.threads import Threads
+        from raftd.work.thread_worker import Threads
 
         threads = Threads(options, functions, heartbeat)
         return end(threads.run(), threads.has_stuck_calls)
     import asyncio
 
+    from raftd.work.async_worker import Tasks
     from raftd.work.commands.runner import CommandRunner
-    from raftd.work.tasks import Tasks
 
     tasks = Tasks(options, heartbeat)
     if argv:

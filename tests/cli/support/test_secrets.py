@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftd.cli.main import main
+from raftd.cli.support.argument_types import read_secret
 from raftd.cli.support.cluster_options import ClusterClient
-from raftd.cli.support.values import read_secret
 from raftd.common import exit_signals
 from raftd.common.passwords import hash_token, new_token
 from raftd.errors import CommandRefused, NoReply

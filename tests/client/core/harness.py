@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
+from raftd.client.core.core import Core
 from raftd.client.core.reservations import Subscription
-from raftd.client.core.session import Core
 from raftd.client.retry import Retry
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema import operations

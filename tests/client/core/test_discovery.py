@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from raftd.client.core.session import Core
+from raftd.client.core.core import Core
 from raftd.client.retry import Retry
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import replies as r

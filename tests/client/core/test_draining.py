@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from raftd.client import PolicyDocument
-from raftd.client.core.session import Core
+from raftd.client.core.core import Core
 from raftd.client.errors import Draining
 from raftd.client.retry import Retry
 from raftd.schema import operations
@@ -100,7 +100,7 @@ def test_put_fails_only_while_all_nodes_are_draining():
 
 def test_session_outlasts_the_search_among_unreachable_nodes(monkeypatch):
     monkeypatch.setattr(
-        "raftd.client.core.link._HELLO_TIMEOUT_S", 3.0
+        "raftd.client.core.connection._HELLO_TIMEOUT_S", 3.0
     )  # two exceed the session timeout
     world = World()
     world.call(new_put(0), operations.Reserve(["t"]))

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
+from raftd.client.core.core import Core
 from raftd.client.core.leader_shortcut import WINDOW_PUTS
-from raftd.client.core.session import Core
 from raftd.client.retry import Retry
 from raftd.schema import operations
 from raftd.schema import replies as r

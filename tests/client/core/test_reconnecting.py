@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftd.client import Unreachable
-from raftd.client.core import link
+from raftd.client.core import connection
 from raftd.testing.local_cluster import wait_for
 from tests.client.variants import VARIANTS
 
@@ -18,7 +18,7 @@ from tests.client.variants import VARIANTS
 @pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
 def test_refused_client_reconnects_immediately(make, monkeypatch):
     """The client does not wait for the hello to time out if the connection has ended."""
-    monkeypatch.setattr(link, "_HELLO_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(connection, "_HELLO_TIMEOUT_S", 30.0)
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(5)
         with closing(make(f"raftd://127.0.0.1:{server.getsockname()[1]}", timeout=0.3)) as queue:
@@ -32,7 +32,7 @@ def test_refused_client_reconnects_immediately(make, monkeypatch):
 
 @pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
 def test_calls_time_out_while_the_hello_has_no_reply(make, monkeypatch):
-    monkeypatch.setattr(link, "_HELLO_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(connection, "_HELLO_TIMEOUT_S", 30.0)
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(5)
         with closing(make(f"raftd://127.0.0.1:{server.getsockname()[1]}", timeout=0.3)) as queue:

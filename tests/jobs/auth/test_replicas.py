@@ -12,10 +12,10 @@ from random import Random
 import msgspec
 import pytest
 
-from raftd.jobs.budget import COSTS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
+from raftd.jobs.step_budget import COSTS
 from raftd.lab.sim.checks.compare import describe_machine, describe_model
 from raftd.lab.sim.model.queue import Model
 from raftd.schema import commands as c

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.jobs.auth.users import MAX_AUDIT_RECORDS, MAX_GRANTS_PER_USER
-from raftd.jobs.budget import COSTS
-from raftd.jobs.handlers.transitions import TRANSITIONS, TRANSLATIONS
+from raftd.jobs.handlers.operation_table import TRANSITIONS, TRANSLATIONS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
+from raftd.jobs.step_budget import COSTS
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -7,7 +7,7 @@ from typing import get_args
 
 import pytest
 
-from raftd.jobs.capacity import costs
+from raftd.jobs.capacity import request_costs
 from raftd.jobs.containers.side_tables import OptionTable, SideTable, SideTables, SideTableTotals
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.format import SideTablePiece
@@ -60,7 +60,7 @@ def test_a_new_option_table_is_filled_charged_counted_and_emptied():
     plain, put = o.Put("mail", [JOB] * 2), o.Put("mail", [JOB] * 2, fingerprint=b"12345")
     queue.request(o.Declare("mail"))
     before = machine.usage.stored_bytes, machine.items
-    cost, plain_cost = (costs.of_put(machine, each, ["mail"]) for each in (put, plain))
+    cost, plain_cost = (request_costs.of_put(machine, each, ["mail"]) for each in (put, plain))
     assert (cost.memory_bytes - plain_cost.memory_bytes, cost.other_bytes) == (210, 10)
     queue.request(put)
     assert table == {1: b"12345", 2: b"12345"}

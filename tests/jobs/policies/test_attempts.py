@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftd.jobs.budget import COSTS
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
+from raftd.jobs.step_budget import COSTS
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r

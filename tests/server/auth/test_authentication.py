@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from twisted.internet.task import Clock
 
-from raftd.client.core.link import _HELLO_TIMEOUT_S as HELLO_S
+from raftd.client.core.connection import _HELLO_TIMEOUT_S as HELLO_S
 from raftd.common.passwords import TOKEN_PREFIX, hash_password, hash_token, new_token
 from raftd.jobs.machine import StateMachine
 from raftd.limits import PASSWORD_TIMEOUT_S

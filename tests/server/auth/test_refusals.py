@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 
 from raftd.common.passwords import hash_token
-from raftd.jobs.handlers import transitions
+from raftd.jobs.handlers import operation_table
 from raftd.limits import HELLO_TIMEOUT_S
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -159,14 +159,14 @@ def test_listeners_report_refusals_of_state_machine_consistently(
         change_access(listeners, TOKEN, g.AddGrant("guest", Grant(Right.WORK, "other")))
     http = listeners.http()
     assert http.request("POST", "/v1/tubes/mail/jobs", TOKEN, {"body": "x"})[0] == 201
-    check = transitions.check_permission
+    check = operation_table.check_permission
 
     def refusal(machine: Any, session: Any, command: Any) -> Any:
         is_about_job = hasattr(command, "id") or isinstance(command, operations.JobsOperation)
         refused = r.NotAuthorized() if is_readable else r.NotFound()
         return refused if is_about_job else check(machine, session, command)
 
-    monkeypatch.setattr(transitions, "check_permission", refusal)
+    monkeypatch.setattr(operation_table, "check_permission", refusal)
     line = listeners.line()
     line.send(f"auth guest {GUEST}\r\n".encode(), 100)
     expected = b"NOT_AUTHORIZED\r\n" if is_readable else b"NOT_FOUND\r\n"

@@ -13,7 +13,7 @@ from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.plan import Event
-from raftd.node.auto_membership.requests import Lookup
+from raftd.node.auto_membership.join_requests import Lookup
 from raftd.wire.join import Admitted, JoinReply, JoinRequest
 
 #: Time for which a node must be connected until its peers have stored its position.

@@ -12,9 +12,14 @@ from raftd.common.note import Note
 from raftd.lab.sim.environment.disk import Disk, Interrupted
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.environment.scheduler import US_PER_MS, Scheduler
-from raftd.node.auto_membership.manager import POLL_S, OnReply, SlotManager, supersedes_predecessors
+from raftd.node.auto_membership.id_assignment import (
+    POLL_S,
+    OnReply,
+    SlotManager,
+    supersedes_predecessors,
+)
+from raftd.node.auto_membership.join_requests import Lookup, SlotConfig
 from raftd.node.auto_membership.newcomer import RETRY_S, Newcomer
-from raftd.node.auto_membership.requests import Lookup, SlotConfig
 from raftd.node.auto_membership.scale_down import ScaleDown
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity

@@ -9,7 +9,7 @@ import msgspec
 
 from raftd.common.addresses import SLOTS
 from raftd.errors import Retired
-from raftd.jobs.budget import COSTS
+from raftd.jobs.step_budget import COSTS
 from raftd.lab.sim.auto_membership.checks import SlotChecks
 from raftd.lab.sim.auto_membership.machine import Machine
 from raftd.lab.sim.checks import Violation
@@ -20,7 +20,7 @@ from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.plan import SimOptions
 from raftd.lab.sim.traced import RunTotals, TracedWorld
 from raftd.limits import MAX_JOB_BYTES, Limits
-from raftd.node.auto_membership.requests import Lookup, SlotConfig
+from raftd.node.auto_membership.join_requests import Lookup, SlotConfig
 from raftd.node.config import NodeConfig
 from raftd.node.peers.dialling import find_peers_to_dial
 from raftd.raft.messages import Configuration, MemberAddress

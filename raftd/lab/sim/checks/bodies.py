@@ -15,8 +15,8 @@ from raftd.jobs.state import AddressedReply
 from raftd.lab.sim.checks.records import RunRecord, require
 from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.lab.sim.environment.process import Process
+from raftd.node.bodies.held_replies import find_jobs_without_body
 from raftd.node.bodies.reader import OnBody
-from raftd.node.bodies.replies import find_jobs_without_body
 from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.raft.messages import Snapshot
 from raftd.schema.commands import SetAside

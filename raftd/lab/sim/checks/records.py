@@ -13,8 +13,8 @@ from collections.abc import Collection
 from typing import NamedTuple
 from zlib import crc32
 
-from raftd.jobs.budget import Costs
 from raftd.jobs.model.job import StoredBody
+from raftd.jobs.step_budget import Costs
 from raftd.lab.sim.checks.by_index import ByIndex
 from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process

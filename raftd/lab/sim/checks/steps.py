@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.jobs.budget import READ_STEPS
+from raftd.jobs.step_budget import READ_STEPS
 from raftd.lab.sim.checks.durability import check_recovered_tail
 from raftd.lab.sim.checks.leaders import check_leader
 from raftd.lab.sim.checks.logs import commit_advanced, log_changed

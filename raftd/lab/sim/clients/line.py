@@ -14,9 +14,9 @@ import msgspec
 from msgspec.structs import replace
 
 from raftd.jobs import queries
-from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
+from raftd.jobs.step_budget import LONG_REPLY_STEPS
 from raftd.lab.sim.checks import Checks, Violation
 from raftd.lab.sim.checks.history import RecordedCall
 from raftd.lab.sim.clients.users import Users

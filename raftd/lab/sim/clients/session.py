@@ -14,8 +14,8 @@ from zlib import crc32
 
 import msgspec
 
+from raftd.client.core.core import Core
 from raftd.client.core.reservations import Reservation, Subscription
-from raftd.client.core.session import Core
 from raftd.client.retry import Retry
 from raftd.lab.sim.checks import Checks
 from raftd.lab.sim.checks.history import HandBack, RecordedCall

@@ -19,7 +19,7 @@ from typing import Any
 
 from raftd.common.note import Note
 from raftd.errors import CorruptionError
-from raftd.jobs.budget import Costs
+from raftd.jobs.step_budget import Costs
 from raftd.lab.sim.environment.disk import Disk, Interrupted
 from raftd.lab.sim.environment.network import SimNetwork
 from raftd.lab.sim.environment.scheduler import NodeClock, ScheduledCall, Scheduler

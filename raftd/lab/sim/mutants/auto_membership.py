@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from raftd.lab.sim.mutants import registry
 from raftd.node.auto_membership import newcomer
-from raftd.node.auto_membership.manager import SlotManager
+from raftd.node.auto_membership.id_assignment import SlotManager
+from raftd.node.auto_membership.join_requests import Lookup
 from raftd.node.auto_membership.newcomer import Newcomer
-from raftd.node.auto_membership.requests import Lookup
-from raftd.node.peers import positions
-from raftd.node.peers.positions import Positions
+from raftd.node.peers import rollback_detection
+from raftd.node.peers.rollback_detection import Positions
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity, VoteFile
 from raftd.wire.peer import Hello, Refusal, RefusalCode
@@ -61,12 +61,12 @@ def _bootstrap_not_abandoned(original: Any) -> Any:
     return lambda self, lost_slot: None
 
 
-@mutant("rolled-back disk accepted", positions, "_describe_loss", seed=3)
+@mutant("rolled-back disk accepted", rollback_detection, "_describe_loss", seed=3)
 def _rollback_accepted(original: Any) -> Any:
     return lambda hello, known: ""
 
 
-@mutant("log of a restarted peer not checked", positions, "_describe_loss")
+@mutant("log of a restarted peer not checked", rollback_detection, "_describe_loss")
 def _log_not_checked(original: Any) -> Any:
     return lambda hello, known: original(hello, replace(known, index=0))
 

@@ -7,8 +7,8 @@ from typing import Any
 from raftd.jobs.handlers import damaged_bodies
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.node.bodies import reader
-from raftd.node.bodies.repair import BodyRepair
-from raftd.node.bodies.replies import HeldReplies, find_jobs_without_body
+from raftd.node.bodies.file_repair import BodyRepair
+from raftd.node.bodies.held_replies import HeldReplies, find_jobs_without_body
 from raftd.node.snapshots.compaction import Compaction
 from raftd.storage import bodies
 from raftd.storage.bodies import BodyFile, BodyFileWriter

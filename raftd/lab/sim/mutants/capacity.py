@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftd.jobs.capacity import admission, upkeep, values
-from raftd.jobs.capacity.costs import Cost
-from raftd.jobs.capacity.space import Space
+from raftd.jobs.capacity import admission, framework_results, kept_data_eviction, restrictions
+from raftd.jobs.capacity.allowances import Space
+from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.state import Queue
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
@@ -22,14 +22,14 @@ def _started_work_has_no_limit(original: Any) -> Any:
     return property(lambda space: 1 << 60)
 
 
-@mutant("kept data is never evicted", upkeep, "_find_share")
+@mutant("kept data is never evicted", kept_data_eviction, "_find_share")
 def _kept_data_is_never_evicted(original: Any) -> Any:
     return lambda queue: 1 << 60
 
 
 @mutant(
     "the key of a chord's callback is evicted",
-    upkeep,
+    kept_data_eviction,
     "_renew",
     focus=Focus(
         {**dict.fromkeys(SESSION_WORK, 200), "session workflow": 100}, {"max_memory_bytes": 20_000}
@@ -55,11 +55,11 @@ def _follow_up_treated_as_a_producer(original: Any) -> Any:
     return lambda *arguments: False
 
 
-@mutant("values count as part of the queue", values, "is_pinned")
+@mutant("values count as part of the queue", framework_results, "is_pinned")
 def _values_count_as_part_of_the_queue(original: Any) -> Any:
     return lambda put, key: True
 
 
-@mutant("low memory never ends", upkeep, "SUFFICIENT_PERCENT")
+@mutant("low memory never ends", restrictions, "SUFFICIENT_PERCENT")
 def _low_memory_never_ends(original: Any) -> Any:
     return 0

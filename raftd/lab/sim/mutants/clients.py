@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 
-from raftd.client.core.requests import Requests
+from raftd.client.core.pending_requests import Requests
 from raftd.client.core.reservations import Subscription
 from raftd.client.core.subscriptions import Subscriptions
 from raftd.jobs import reservations
-from raftd.jobs.handlers import requests
+from raftd.jobs.handlers import request_deduplication
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.session import ClientSession, Wait
 from raftd.jobs.sessions import clients
@@ -38,7 +38,7 @@ def _replaced_connection_stays_attached(original: Any) -> Any:
     return attach
 
 
-@mutant("request applied twice", requests, "apply_request")
+@mutant("request applied twice", request_deduplication, "apply_request")
 def _request_applied_twice(original: Any) -> Any:
     def apply_request(machine: StateMachine, gateway: Any, command: c.SessionRequest) -> None:
         session = gateway.attached.get(command.session)

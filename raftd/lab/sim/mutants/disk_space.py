@@ -9,8 +9,8 @@ from raftd.node.snapshots.compaction import Compaction
 from raftd.node.snapshots.disk_space import DiskSpaceMonitor
 from raftd.raft.disk import Room
 from raftd.raft.follower import Follower
+from raftd.raft.leadership_transfer import Leadership
 from raftd.raft.messages import AppendEntries
-from raftd.raft.reconfigure import Leadership
 from raftd.storage.incoming_snapshot import IncomingSnapshot
 
 

@@ -11,12 +11,12 @@ from raftd.jobs import machine, placement, reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.handlers import runs, transitions
+from raftd.jobs.handlers import operation_table, put_runs
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.session import ConnectionSession as JobSession
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import enforcement
+from raftd.jobs.policies import overflow_and_dead_letters
 from raftd.jobs.sessions import connections
 from raftd.jobs.state import Queue
 from raftd.lab.sim.clients.session import GENERATED_OPERATIONS
@@ -83,12 +83,12 @@ def _run_of_puts_ignores_the_time_to_live(original: Any) -> Any:
     return lambda tube, put: original(Tube(tube.name), put)
 
 
-@mutant("run of puts overfills a tube", enforcement, "has_room_in_all", seed=8)
+@mutant("run of puts overfills a tube", overflow_and_dead_letters, "has_room_in_all", seed=8)
 def _run_of_puts_overfills_a_tube(original: Any) -> Any:
     return lambda queue, growth: original(queue, growth) or max(growth.values())[0] > 1
 
 
-@mutant("run of single puts costs no steps", runs, "_put_all", seed=8)
+@mutant("run of single puts costs no steps", put_runs, "_put_all", seed=8)
 def _run_of_single_puts_costs_no_steps(original: Any) -> Any:
     def put_all(queue: Queue, *args: Any) -> Any:
         before = queue.steps, queue.step_limit
@@ -100,7 +100,10 @@ def _run_of_single_puts_costs_no_steps(original: Any) -> Any:
 
 
 @mutant(
-    "run of puts mixes the tubes of sessions", runs, "_SESSION_FIELDS", detected_by_simulator=False
+    "run of puts mixes the tubes of sessions",
+    put_runs,
+    "_SESSION_FIELDS",
+    detected_by_simulator=False,
 )
 def _run_of_puts_mixes_the_tubes_of_sessions(original: Any) -> Any:
     return lambda session: original(session)[1:]
@@ -174,12 +177,12 @@ def _operation_ignored(kind: type, original: Any) -> Any:
 
 
 for _kind in GENERATED_OPERATIONS:
-    mutant(f"{_kind.__name__} ignored", transitions, "TRANSITIONS")(
+    mutant(f"{_kind.__name__} ignored", operation_table, "TRANSITIONS")(
         partial(_operation_ignored, _kind)
     )
 
 
-@mutant("new priority of a released job ignored", transitions, "TRANSITIONS")
+@mutant("new priority of a released job ignored", operation_table, "TRANSITIONS")
 def _new_priority_of_a_released_job_ignored(original: Any) -> Any:
     def release(original: Any, queue: Queue, session: Any, command: Any) -> Any:
         return original(queue, session, msgspec.structs.replace(command, pri=None))
@@ -187,7 +190,7 @@ def _new_priority_of_a_released_job_ignored(original: Any) -> Any:
     return replace_transition(original, release, c.Release, o.Release)
 
 
-@mutant("buried jobs sorted by id", transitions, "TRANSITIONS")
+@mutant("buried jobs sorted by id", operation_table, "TRANSITIONS")
 def _buried_jobs_sorted_by_id(original: Any) -> Any:
     def bury(original: Any, queue: Queue, session: Any, command: c.Bury) -> Any:
         reply = original(queue, session, command)
@@ -220,7 +223,7 @@ def _deadline_of_a_touched_job_not_updated(original: Any) -> Any:
     return job_touched
 
 
-@mutant("kick without a step limit", transitions, "TRANSITIONS", detected_by_simulator=False)
+@mutant("kick without a step limit", operation_table, "TRANSITIONS", detected_by_simulator=False)
 def _kick_without_a_step_limit(original: Any) -> Any:
     def kick(original: Any, *args: Any) -> Any:
         return _without_limit(original)(*args)
@@ -303,7 +306,7 @@ def _jobs_requeued_after_the_leave_command(original: Any) -> Any:
     return lambda self: None
 
 
-@mutant("undeclared tube not removed", transitions, "TRANSITIONS", seed=11)
+@mutant("undeclared tube not removed", operation_table, "TRANSITIONS", seed=11)
 def _undeclared_tube_not_removed(original: Any) -> Any:
     def undeclare(original: Any, queue: Queue, session: Any, operation: o.Undeclare) -> Any:
         reply = original(queue, session, operation)
@@ -324,7 +327,7 @@ def _no_dispatch_after_the_concurrency_falls(original: Any) -> Any:
     return lambda queue, tube: None
 
 
-@mutant("puts accepted while the disk space is low", transitions, "TRANSITIONS", seed=2680)
+@mutant("puts accepted while the disk space is low", operation_table, "TRANSITIONS", seed=2680)
 def _puts_accepted_while_the_disk_space_is_low(original: Any) -> Any:
     def put(original: Any, queue: Queue, *args: Any) -> Any:
         before, queue.is_disk_space_low = queue.is_disk_space_low, False

@@ -13,11 +13,11 @@ from raftd.node.gateway.batches import Gateway
 from raftd.node.gateway.ordered_channel import OrderedChannel, Read
 from raftd.node.leader.proposals import LeaderProposals
 from raftd.node.leader.schedules import ScheduleProposals
+from raftd.node.linearizable_reads import Reads
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.node.node import Node
 from raftd.node.peers.admission import Admission
-from raftd.node.peers.positions import Positions
-from raftd.node.reads import Reads
+from raftd.node.peers.rollback_detection import Positions
 from raftd.node.replica import Replica
 from raftd.node.wall_clock import SystemClocks
 from raftd.raft.messages import Entry

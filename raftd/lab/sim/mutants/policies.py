@@ -6,12 +6,20 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs import reservations
-from raftd.jobs.handlers import job_operations, schedules, transitions
+from raftd.jobs.handlers import job_operations, operation_table, schedules
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import enforcement, records, tube_expiry
-from raftd.jobs.policies.results import FinishedJobs
+from raftd.jobs.policies import (
+    job_expiry,
+    overflow_and_dead_letters,
+    policy_changes,
+    rate_limit,
+    records,
+    retries,
+    tube_expiry,
+    unique_keys,
+)
+from raftd.jobs.policies.retained_results import FinishedJobs
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import mutant
@@ -21,14 +29,14 @@ from raftd.schema.operations import Replay
 from raftd.schema.policy import Policy
 
 
-@mutant("maximum number of attempts ignored", enforcement, "job_failed")
+@mutant("maximum number of attempts ignored", retries, "job_failed")
 def _maximum_number_of_attempts_ignored(original: Any) -> Any:
-    return lambda machine, job, delay_ms, event, session: enforcement.requeue(
+    return lambda machine, job, delay_ms, event, session: retries.requeue(
         machine, job, delay_ms, event, session
     )
 
 
-@mutant("release counted as a failed attempt", enforcement, "requeue")
+@mutant("release counted as a failed attempt", retries, "requeue")
 def _release_counted_as_a_failed_attempt(original: Any) -> Any:
     def requeue(machine: Any, job: Any, delay_ms: int, event: Any, session: Any) -> None:
         if event is JobEventKind.RELEASED:
@@ -65,11 +73,11 @@ def _default_backoff_does_not_grow(original: Any) -> Any:
     return Policy(backoff_ms=original.backoff_ms)
 
 
-@mutant("rejected job retried", enforcement, "last_attempt_failed")
+@mutant("rejected job retried", retries, "last_attempt_failed")
 def _rejected_job_retried(original: Any) -> Any:
     def last_attempt_failed(machine: Any, job: Any, reason: str, *rest: Any) -> None:
         if reason == "rejected":
-            enforcement.job_failed(machine, job, 0, *rest)
+            retries.job_failed(machine, job, 0, *rest)
         else:
             original(machine, job, reason, *rest)
 
@@ -88,7 +96,7 @@ def _number_of_dead_jobs_never_decreases(original: Any) -> Any:
 
 @mutant(
     "size limit of dead letter tubes ignored",
-    enforcement,
+    overflow_and_dead_letters,
     "_make_dead_letter_room",
     detected_by_simulator=False,
 )
@@ -96,7 +104,7 @@ def _size_limit_of_dead_letter_tubes_ignored(original: Any) -> Any:
     return lambda machine, tube, jobs: True
 
 
-@mutant("source tube of a dead letter lost", enforcement, "dead_letter_job")
+@mutant("source tube of a dead letter lost", overflow_and_dead_letters, "dead_letter_job")
 def _source_tube_of_a_dead_letter_lost(original: Any) -> Any:
     def dead_letter_job(machine: Any, job: Any, reason: Any) -> None:
         original(machine, job, reason)
@@ -105,7 +113,7 @@ def _source_tube_of_a_dead_letter_lost(original: Any) -> Any:
     return dead_letter_job
 
 
-@mutant("time to live of reserved jobs ignored", enforcement, "ttl_expired", seed=2)
+@mutant("time to live of reserved jobs ignored", job_expiry, "ttl_expired", seed=2)
 def _time_to_live_of_reserved_jobs_ignored(original: Any) -> Any:
     def ttl_expired(machine: Any, job: Any) -> None:
         original(machine, job)
@@ -115,7 +123,7 @@ def _time_to_live_of_reserved_jobs_ignored(original: Any) -> Any:
     return ttl_expired
 
 
-@mutant("time to live restarted by a release", enforcement, "requeue")
+@mutant("time to live restarted by a release", retries, "requeue")
 def _time_to_live_restarted_by_a_release(original: Any) -> Any:
     def requeue(machine: Any, job: Any, *rest: Any) -> None:
         records.cancel_expiry(machine, job)
@@ -130,19 +138,19 @@ def _time_to_live_of_a_job_ignored(original: Any) -> Any:
     return lambda machine, job: job.tube.policy.ttl_ms if job.tube.policy else 0
 
 
-@mutant("size limit ignored for copies", enforcement, "make_room_in_all", seed=8)
+@mutant("size limit ignored for copies", overflow_and_dead_letters, "make_room_in_all", seed=8)
 def _size_limit_ignored_for_copies(original: Any) -> Any:
     return lambda machine, growth: original(machine, dict(list(growth.items())[:1]))
 
 
-@mutant("full tube accepts one more job", enforcement, "_select_evicted", seed=15)
+@mutant("full tube accepts one more job", overflow_and_dead_letters, "_select_evicted", seed=15)
 def _full_tube_accepts_one_more_job(original: Any) -> Any:
     return lambda machine, tube, jobs, size_bytes: original(machine, tube, jobs - 1, size_bytes)
 
 
 @mutant(
     "newest job dropped from a full tube",
-    enforcement,
+    overflow_and_dead_letters,
     "_least_urgent_jobs",
     focus=Focus(SESSION_WORK, policy="overflow"),
 )
@@ -162,7 +170,7 @@ def _use_of_a_tube_does_not_postpone_its_expiration(original: Any) -> Any:
     )
 
 
-@mutant("rate limit ignored", reservations, "consume_rate_token", seed=22)
+@mutant("rate limit ignored", rate_limit, "consume_rate_token", seed=22)
 def _rate_limit_ignored(original: Any) -> Any:
     return lambda machine, tube: None
 
@@ -172,7 +180,7 @@ def _concurrency_limit_ignored(original: Any) -> Any:
     return property(lambda tube: tube.limited_until_ms != 0)
 
 
-@mutant("version of a policy not checked", enforcement, "apply_changes")
+@mutant("version of a policy not checked", policy_changes, "apply_changes")
 def _version_of_a_policy_not_checked(original: Any) -> Any:
     return lambda machine, changes: original(
         machine, [msgspec.structs.replace(change, version=None) for change in changes]
@@ -180,7 +188,10 @@ def _version_of_a_policy_not_checked(original: Any) -> Any:
 
 
 @mutant(
-    "cycle of dead letter tubes accepted", enforcement, "forms_cycle", detected_by_simulator=False
+    "cycle of dead letter tubes accepted",
+    policy_changes,
+    "forms_cycle",
+    detected_by_simulator=False,
 )
 def _cycle_of_dead_letter_tubes_accepted(original: Any) -> Any:
     return lambda tube, find_policy: False
@@ -203,7 +214,7 @@ def _unique_key_of_a_removed_job_not_freed(original: Any) -> Any:
 
 @mutant("unique key freed by any reservation", records, "job_reserved")
 def _unique_key_freed_by_any_reservation(original: Any) -> Any:
-    return lambda machine, job: records.free_unique_key(machine, job)
+    return lambda machine, job: unique_keys.free_unique_key(machine, job)
 
 
 @mutant(
@@ -216,7 +227,7 @@ def _result_of_a_finished_job_never_expires(original: Any) -> Any:
     return lambda self, id, now_ms: self.jobs.get(id)
 
 
-@mutant("id limit of a replay ignored", transitions, "TRANSITIONS")
+@mutant("id limit of a replay ignored", operation_table, "TRANSITIONS")
 def _id_limit_of_a_replay_ignored(original: Any) -> Any:
     def step(original: Any, queue: Any, session: Any, operation: Replay) -> Any:
         which = msgspec.structs.replace(operation.which, up_to=0)

@@ -10,15 +10,15 @@ from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.raft.election import Election
 from raftd.raft.follower import Follower
-from raftd.raft.leader import Leader
+from raftd.raft.leader import Leader, PendingReads
+from raftd.raft.leadership_transfer import Leadership
 from raftd.raft.log import Log
 from raftd.raft.logtime import LogClock
 from raftd.raft.membership import Membership, leave_joint
+from raftd.raft.membership_changes import MembershipChanges
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Entry, InstallSnapshot
 from raftd.raft.progress import Progress
 from raftd.raft.quorum import majority_value
-from raftd.raft.reads import PendingReads
-from raftd.raft.reconfigure import Leadership
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftState
 
@@ -390,12 +390,12 @@ def _old_and_new_voters_counted_together(original: Any) -> Any:
 
 @mutant(
     "joint configuration left before it is committed",
-    Leadership,
+    MembershipChanges,
     "commit_advanced",
     focus=Focus({"remove": 6, "client put": 600}, {"disk_us": (20_000, 60_000)}),
 )
 def _joint_configuration_left_early(original: Any) -> Any:
-    def commit_advanced(self: Leadership) -> None:
+    def commit_advanced(self: MembershipChanges) -> None:
         membership = self._raft.membership
         if membership.latest.outgoing and membership.index > self._raft.log.commit_index:
             self._append(leave_joint(membership.latest))
@@ -405,9 +405,9 @@ def _joint_configuration_left_early(original: Any) -> Any:
     return commit_advanced
 
 
-@mutant("concurrent membership changes", Leadership, "change", seed=572)
+@mutant("concurrent membership changes", MembershipChanges, "change", seed=572)
 def _concurrent_changes(original: Any) -> Any:
-    def change(self: Leadership, make: Any) -> int:
+    def change(self: MembershipChanges, make: Any) -> int:
         return self._append(make(self._raft.membership.latest))
 
     return change

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.jobs.capacity import values
+from raftd.jobs.capacity import framework_results
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.handlers import transitions
+from raftd.jobs.handlers import operation_table
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import Wait
-from raftd.jobs.policies import enforcement, records
+from raftd.jobs.policies import records, removal
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts, search
 from raftd.jobs.tracking.job_details import DetailsTable
@@ -26,7 +26,7 @@ _VALUES = Focus({"session put value": 40, "session wait for value": 80})
 _EVICTED_VALUES = Focus({"session put": 100, **_VALUES.events}, {"max_memory_bytes": 20_000})
 
 
-@mutant("touch restarts the time limit", transitions, "TRANSITIONS")
+@mutant("touch restarts the time limit", operation_table, "TRANSITIONS")
 def _touch_restarts_the_time_limit(original: Any) -> Any:
     def touch(original: Any, queue: Queue, session: Any, operation: o.Touch) -> Any:
         for id, _ in operation.jobs:
@@ -50,7 +50,7 @@ def _stop_notice_not_sent(original: Any) -> Any:
     return lambda queue, job, reason: None
 
 
-@mutant("cancellation lost with its worker", enforcement, "remove_if_cancelled")
+@mutant("cancellation lost with its worker", removal, "remove_if_cancelled")
 def _cancellation_lost_with_its_worker(original: Any) -> Any:
     def remove_if_cancelled(queue: Queue, job: Job, event: JobEventKind, session: Any) -> Any:
         if session is None:
@@ -94,7 +94,7 @@ def _wait_misses_a_stored_value(original: Any) -> Any:
     return lambda self: (id for id in original(self) if isinstance(id, int))
 
 
-@mutant("evicted value is still awaited", values, "was_evicted", focus=_EVICTED_VALUES)
+@mutant("evicted value is still awaited", framework_results, "was_evicted", focus=_EVICTED_VALUES)
 def _evicted_value_is_still_awaited(original: Any) -> Any:
     return lambda queue, tube, key: False
 

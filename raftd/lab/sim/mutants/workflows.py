@@ -7,11 +7,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftd.jobs import reservations
-from raftd.jobs.handlers import parents, puts, transitions
+from raftd.jobs.handlers import operation_table, parent_closing, puts
 from raftd.jobs.model.group import GroupRules
 from raftd.jobs.model.job import Job
 from raftd.jobs.state import Queue
-from raftd.jobs.workflows import dependencies, groups
+from raftd.jobs.workflows import groups, parents_and_replacements
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import mutant
@@ -72,22 +72,22 @@ def _unblocked_job_not_dispatched(original: Any) -> Any:
     return lambda queue: None
 
 
-@mutant("parent counts only finished children", dependencies, "job_ended")
+@mutant("parent counts only finished children", parents_and_replacements, "job_ended")
 def _parent_counts_only_finished_children(original: Any) -> Any:
     return lambda queue, job, outcome: original(queue, job, outcome) if outcome == "done" else None
 
 
-@mutant("parent does not wait for its children", dependencies, "add_child")
+@mutant("parent does not wait for its children", parents_and_replacements, "add_child")
 def _parent_does_not_wait_for_its_children(original: Any) -> Any:
     return lambda queue, job, parent_id: None
 
 
-@mutant("children outlive a cancelled parent", parents, "_cancel_next_child")
+@mutant("children outlive a cancelled parent", parent_closing, "_cancel_next_child")
 def _children_outlive_a_cancelled_parent(original: Any) -> Any:
-    return dependencies.drop_parent
+    return parents_and_replacements.drop_parent
 
 
-@mutant("children of an expired parent rejected", parents, "is_abandoned", focus=_WORKFLOWS)
+@mutant("children of an expired parent rejected", parent_closing, "is_abandoned", focus=_WORKFLOWS)
 def _children_of_an_expired_parent_rejected(original: Any) -> Any:
     return lambda queue, id: False
 
@@ -102,12 +102,14 @@ def _maximum_delay_of_a_replaced_job_restarts(original: Any) -> Any:
     return lambda new, unique, age_ms: original(new, unique, 0)
 
 
-@mutant("stale job retried before its replacement", dependencies, "is_superseded", seed=83)
+@mutant(
+    "stale job retried before its replacement", parents_and_replacements, "is_superseded", seed=83
+)
 def _stale_job_retried_before_its_replacement(original: Any) -> Any:
     return lambda queue, job: False
 
 
-@mutant("successors put after a lost reservation", transitions, "TRANSITIONS")
+@mutant("successors put after a lost reservation", operation_table, "TRANSITIONS")
 def _successors_put_after_a_lost_reservation(original: Any) -> Any:
     def delete_and_put(original: Any, queue: Queue, session: Any, step: o.DeleteAndPut) -> Any:
         last_id, reply = queue.last_id, original(queue, session, step)

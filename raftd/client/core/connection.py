@@ -1,0 +1,181 @@
+"""The state of a client's connection, without I/O: handshake, frames, pings and reconnection."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from random import Random
+
+from raftd.client.core.node_choice import Nodes
+from raftd.client.errors import SLOW_PASSWORD_CHECK
+from raftd.client.retry import Retry
+from raftd.client.url import HostPort
+from raftd.common.addresses import format_address
+from raftd.errors import FrameError
+from raftd.wire import client as w
+from raftd.wire.frames import FrameDecoder
+
+log = logging.getLogger("raftd.client")
+
+#: Seconds to wait for a reply to the hello (handshake). A node without a quorum does not reply.
+_HELLO_TIMEOUT_S = 2.0
+#: Timeout in seconds for a hello with a password, which the node must hash.
+_PASSWORD_HELLO_TIMEOUT_S = 5.0
+#: Idle time before the client sends a ping, and how long it then waits for data before
+#: disconnecting, in seconds.
+_PING_AFTER_S = 1.5
+_PING_TIMEOUT_S = 2.5
+#: A tick that is later than this many seconds means that the client's own process was stalled.
+_STALL_S = 0.5
+#: The id of the link's requests for the member list. A session's ids are positive.
+_MEMBERS_ID = -1
+
+
+class Link:
+    """A connection to one node at a time."""
+
+    def __init__(self, addresses: list[HostPort], random: Random, retry: Retry) -> None:
+        self.nodes = Nodes(addresses, random)
+        self._random = random
+        self._retry = retry
+        self._failures = 0
+        self._connect_at_s = 0.0
+        self._decoder: FrameDecoder | None = None  # None while disconnected
+        self._hello_until_s = 0.0
+        self._hello_problem = ""  # to report if the hello times out
+        self._hello: w.AttachedHello | None = None  # the node's reply on this connection
+        self._has_replied = False  # since the hello
+        #: Time at which data last arrived.
+        self.received_s = 0.0
+        self._sent_s = 0.0
+        self._last_tick_s = 0.0
+        self._stalled_s = 0.0  # time since `received_s` during which the process was stalled
+        self._out: list[bytes] = []
+        #: Whether the node has accepted the hello and, at a learned address, named its cluster.
+        self.is_attached = False
+        #: Whether a request for the member list has no reply yet.
+        self.awaits_members = False
+        #: Reason why the last connection failed.
+        self.problem = "no connection has been attempted yet"
+
+    @property
+    def address(self) -> HostPort:
+        """The address of the current connection, or of the last attempt."""
+        return self.nodes.current.host, self.nodes.current.port
+
+    @property
+    def is_open(self) -> bool:
+        return self._decoder is not None
+
+    @property
+    def has_tried_all(self) -> bool:
+        """Whether the most recent connection attempt to each known node has failed."""
+        return not self.is_attached and self._failures >= len(self.nodes.targets)
+
+    def wants_connection(self, now_s: float) -> bool:
+        return not self.is_open and now_s >= self._connect_at_s and self.nodes.choose(now_s)
+
+    def connected(self, now_s: float, hello: w.SessionHello) -> None:
+        self._decoder = FrameDecoder()
+        self.received_s = self._sent_s = now_s
+        timeout_s, reason = _HELLO_TIMEOUT_S, "the port is not a client listener"
+        if hello.password:
+            timeout_s, reason = _PASSWORD_HELLO_TIMEOUT_S, SLOW_PASSWORD_CHECK
+        self._hello_until_s = now_s + timeout_s
+        self._hello_problem = (
+            f"handshake timed out after {timeout_s:g} s: the node has no quorum, or {reason}"
+        )
+        self._out = [w.encode_hello(hello)]
+
+    def lost(self, now_s: float, reason: str) -> None:
+        """Record a lost connection, and choose the time of the next attempt."""
+        self.problem = reason or self.problem
+        if self.is_attached:
+            log.info("lost the connection to %s: %s", format_address(*self.address), self.problem)
+        self._failures = 0 if self._has_replied else self._failures + 1
+        wait_s = self._retry.wait_s(self._failures, self._random) if self._failures else 0
+        self._connect_at_s = now_s + wait_s
+        self.nodes.connection_ended(now_s)
+        self._decoder = self._hello = None
+        self.is_attached = self._has_replied = self.awaits_members = False
+        self._out = []
+
+    def write(self, request: w.Request, now_s: float) -> None:
+        self._sent_s = now_s
+        self._out.append(w.encode_request(request))
+
+    def request_members(self, now_s: float) -> None:
+        if not self.awaits_members:
+            self.awaits_members = True
+            self.write(w.MembersRequest(_MEMBERS_ID), now_s)
+
+    def output(self) -> bytes:
+        data = b"".join(self._out)
+        self._out.clear()
+        return data
+
+    def received(self, data: bytes, now_s: float) -> Iterator[w.AttachedHello | w.Answer]:
+        """Buffer `data` and yield all complete messages. Raises FrameError or UnknownUser."""
+        decoder = self._decoder
+        assert decoder is not None
+        self.received_s, self._stalled_s = now_s, 0.0
+        decoder.feed(data)
+        while (body := decoder.next_frame()) is not None:
+            if self._hello is None:
+                decoder.raise_size_limit()
+                self._hello = w.decode_attached_hello(body)
+                self.request_members(now_s)
+                if not self.nodes.current.ip:
+                    yield self._attach(self._hello)
+                continue
+            answer = w.decode_response(body)
+            if not self.is_attached:
+                self._check_cluster(answer.reply)
+                yield self._attach(self._hello)
+            self._has_replied = True
+            if answer.id != _MEMBERS_ID:
+                yield answer
+                continue
+            self.awaits_members = False
+            if isinstance(answer.reply, w.Members):
+                self.nodes.learn(answer.reply, now_s)
+
+    def _check_cluster(self, reply: object) -> None:
+        """Raise FrameError unless the node is in the cluster that announced its address."""
+        if not isinstance(reply, w.Members):
+            raise FrameError(f"{format_address(*self.address)} did not identify its cluster")
+        if reply.configuration.cluster_id != self.nodes.cluster_id:
+            raise FrameError(f"{format_address(*self.address)} belongs to another cluster")
+
+    def _attach(self, hello: w.AttachedHello) -> w.AttachedHello:
+        self.is_attached = True
+        self.nodes.attached()
+        where = format_address(*self.address)
+        log.info("connected to %s, node %d of cluster %s", where, hello.node, hello.cluster)
+        return hello
+
+    def next_tick(self) -> float:
+        """Return the time at which an open connection needs the next `tick`."""
+        if self.is_attached:
+            return min(self._sent_s, self.received_s) + _PING_AFTER_S
+        return self._hello_until_s
+
+    def tick(self, now_s: float) -> bool:
+        """Send a ping if one is due. Return False if the node is not responding."""
+        if not self.is_open:
+            return True
+        if not self.is_attached:
+            self.problem = self._hello_problem
+            return now_s < self._hello_until_s
+        # A stalled process neither sends pings nor reads replies, so the node is not at fault.
+        self._stalled_s += max(0.0, now_s - max(self._last_tick_s, self.next_tick()) - _STALL_S)
+        self._last_tick_s = now_s
+        silent_s = now_s - self.received_s
+        if silent_s - self._stalled_s > _PING_AFTER_S + _PING_TIMEOUT_S:
+            self.problem = f"received no data for {silent_s:.1f} s"
+            return False
+        if (
+            silent_s >= _PING_AFTER_S and self._sent_s <= self.received_s
+        ) or now_s - self._sent_s >= _PING_AFTER_S:
+            self.write(w.PingRequest(0), now_s)
+        return True

@@ -1,0 +1,148 @@
+"""The cost of a request, which all limits share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+
+from msgspec import Struct
+
+from raftd.jobs.capacity import sizes
+from raftd.jobs.containers.text_size import text_bytes
+from raftd.jobs.containers.value_table import value_bytes
+from raftd.jobs.model.job import Job, Value
+from raftd.jobs.state import Queue
+from raftd.jobs.workflows import parents_and_replacements
+from raftd.limits import MIN_STORED_BODY_BYTES
+from raftd.schema.operations import Put
+
+_BODY = attrgetter("body")
+
+
+class Cost(Struct, gc=False):
+    """The cost of a request.
+
+    A quota counts `jobs`, their `body_bytes`, and the `other_bytes` of headers, names, keys and
+    results. `memory_bytes` excludes kept data, and `disk_bytes` is the size of the large bodies.
+    `growth` has the jobs and the bytes that each tube gains, for its policy.
+    """
+
+    jobs: int = 0
+    largest_bytes: int = 0
+    body_bytes: int = 0
+    other_bytes: int = 0
+    memory_bytes: int = 0
+    disk_bytes: int = 0
+    growth: dict[str, tuple[int, int]] = {}
+
+    def add_bodies(self, queue: Queue, tube: str, lengths: Sequence[int], delay_ms: int) -> None:
+        """Add jobs without options, whose bodies have these `lengths`."""
+        count = len(lengths)
+        if count == 1:  # `sum` and `max` are slow
+            total = largest = lengths[0]
+        else:
+            total, largest = sum(lengths), max(lengths, default=0)
+        self.jobs += count
+        self.body_bytes += total
+        self.memory_bytes += count * sizes.JOB + total
+        if largest > self.largest_bytes:
+            self.largest_bytes = largest
+        if largest >= MIN_STORED_BODY_BYTES:
+            large = [length for length in lengths if length >= MIN_STORED_BODY_BYTES]
+            self.memory_bytes += len(large) * sizes.LARGE_BODY - sum(large)
+            self.disk_bytes += sum(large)
+        if delay_ms:
+            self.memory_bytes += count * (sizes.ACTIVITY + sizes.TIMER)
+        if tube in self.growth:
+            jobs, size_bytes = self.growth[tube]
+            self.growth[tube] = jobs + count, size_bytes + total
+            return
+        self.growth[tube] = count, total
+        if tube not in queue.tubes:
+            self.other_bytes += len(tube)
+            self.memory_bytes += sizes.TUBE
+
+    def add_put(self, queue: Queue, put: Put, tubes: Sequence[str]) -> None:
+        """Add the jobs of `put` in each of `tubes`, with their options."""
+        jobs = put.jobs
+        lengths = [len(jobs[0].body)] if len(jobs) == 1 else list(map(len, map(_BODY, jobs)))
+        for tube in tubes:
+            self.add_bodies(queue, tube, lengths, jobs[0].delay_ms if jobs else 0)
+        text = memory = 0  # of each job
+        for table in queue.side_tables.options:
+            if (row := table.to_row(put)) is not None:
+                text += table.count_text_bytes(row)
+                memory += table.measure(row)[1]
+        if put.ttl_ms:
+            memory += sizes.TTL + sizes.POLICY_RECORD
+        if put.unique is not None:
+            text += text_bytes(put.unique.key)
+            memory += sizes.UNIQUE_KEY + text_bytes(put.unique.key) + sizes.POLICY_RECORD
+        if put.group:
+            text += text_bytes(put.group)
+            memory += sizes.MEMBER
+            for tube in tubes:
+                self._add_group(queue, tube, put.group)
+        if put.parent:
+            memory += sizes.PENDING_CHILD + sizes.CHILD
+        if put.open_ms:
+            memory += sizes.PARENT
+        if memory:
+            self.other_bytes += len(lengths) * len(tubes) * text
+            self.memory_bytes += len(lengths) * len(tubes) * memory
+        if put.key:
+            self.other_bytes += text_bytes(put.key)
+
+    def _add_group(self, queue: Queue, name: str, group: str) -> None:
+        tube = queue.tubes.get(name)
+        groups = tube.groups if tube is not None else None
+        if groups is None or group not in groups.by_name:
+            self.memory_bytes += sizes.GROUP + text_bytes(group) + sizes.TUBE_GROUPS
+
+    def store_as_value(
+        self, queue: Queue, put: Put, key: bytes, is_pinned: bool, old: Value | None
+    ) -> None:
+        """Adjust the cost of `put`, which stores a value in place of `old`.
+
+        A new tube counts as part of the queue, even if its value can be evicted.
+        """
+        size_bytes = self.body_bytes
+        self.memory_bytes, self.disk_bytes = sizes.TUBE * (put.tube not in queue.tubes), 0
+        if is_pinned:
+            self.memory_bytes += value_bytes(key, size_bytes)
+            self.disk_bytes = size_bytes
+            if old is not None and old.owner is None:
+                self.memory_bytes -= value_bytes(key, len(old.body))
+                self.disk_bytes -= len(old.body)
+        if old is not None:
+            growth_bytes = size_bytes - len(old.body)
+            self.growth = {put.tube: (0, growth_bytes)} if growth_bytes > 0 else {}
+
+    def add_result(self, queue: Queue, job: Job, result: bytes) -> None:
+        """Add the result of `job`, if its tube retains it."""
+        if job.tube.policy is not None and job.tube.policy.retain_ms:
+            self.other_bytes += len(result)
+            if parents_and_replacements.find_result_reader(queue, job):
+                self.memory_bytes += sizes.PINNED_RESULT + len(result)
+
+    def remove_job(self, queue: Queue, job: Job) -> None:
+        """Subtract the space that the removal of `job` certainly frees. A quota regains nothing."""
+        size_bytes, workflows = len(job.body), queue.workflows
+        self.memory_bytes -= sizes.JOB + sizes.of_body(size_bytes)
+        self.disk_bytes -= size_bytes if size_bytes >= MIN_STORED_BODY_BYTES else 0
+        for table in queue.side_tables.options:
+            if (row := table.get(job.id)) is not None:
+                self.memory_bytes -= table.measure(row)[1]
+        if job.id in workflows.members:
+            self.memory_bytes -= sizes.MEMBER
+        if parents_and_replacements.find_result_reader(queue, job):
+            self.memory_bytes -= sizes.PENDING_CHILD
+        if (gain := self.growth.get(job.tube.name)) is not None:
+            self.growth[job.tube.name] = gain[0] - 1, gain[1] - size_bytes
+        self.growth = {tube: gain for tube, gain in self.growth.items() if max(gain) > 0}
+
+
+def of_put(queue: Queue, put: Put, tubes: Sequence[str]) -> Cost:
+    cost = Cost()
+    cost.add_put(queue, put, tubes)
+    return cost

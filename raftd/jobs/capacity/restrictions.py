@@ -1,0 +1,63 @@
+"""The restrictions on a queue that is low on memory or disk space: when they start and end."""
+
+from __future__ import annotations
+
+from raftd.jobs.capacity import sizes
+from raftd.jobs.capacity.allowances import DIAGNOSIS_DIVISOR, OUTCOMES_DIVISOR, SUFFICIENT_PERCENT
+from raftd.jobs.state import Queue
+from raftd.schema.commands import DiskSpace, LowMemory, MemoryLimit
+
+
+def set_memory_limit(queue: Queue, limit: MemoryLimit) -> None:
+    space = queue.space
+    if limit.size_bytes != space.limit_bytes:
+        # A queue that already exceeds the limit needs the whole allowance in order to drain.
+        space.memory_base_bytes = max(limit.size_bytes, queue.usage.stored_bytes)
+        space.is_exhausted = False
+        queue.low_memory = LowMemory(False)
+    space.limit_bytes, space.limit_node = limit.size_bytes, limit.node
+    size_outcomes(queue)
+
+
+def size_outcomes(queue: Queue) -> None:
+    queue.tracking.endings.resize(queue.space.limit_bytes // OUTCOMES_DIVISOR // sizes.OUTCOME)
+
+
+def set_disk_space(queue: Queue, disk: DiskSpace) -> None:
+    space = queue.space
+    if not (queue.is_disk_space_low and space.disk_allowance_bytes):
+        space.disk_base_bytes = queue.usage.disk_bytes if disk.allowance_bytes else 0
+    space.disk_allowance_bytes = disk.allowance_bytes
+    queue.is_disk_space_low = disk.is_scarce
+
+
+def restrict_growth(queue: Queue, limit_bytes: int) -> LowMemory:
+    """Return the restrictions for a queue that has just reached `limit_bytes`."""
+    allowance_bytes = limit_bytes // DIAGNOSIS_DIVISOR
+    max_tubes = len(queue.tubes) + allowance_bytes // (sizes.TUBE + sizes.POLICY)
+    return LowMemory(True, max_tubes, queue.clients.errors.size_bytes + allowance_bytes)
+
+
+def update(queue: Queue) -> None:
+    """Restrict growth when the queue reaches the limit, and until it is well below the limit."""
+    space, usage = queue.space, queue.usage
+    usage.has_rejected = False
+    if not space.limit_bytes:
+        return  # any restrictions are from below feature level 9, and end with the first limit
+    is_low = usage.queue_bytes * 100 >= space.limit_bytes * SUFFICIENT_PERCENT
+    if is_low and not queue.low_memory.is_low:
+        queue.low_memory = restrict_growth(queue, space.limit_bytes)
+    elif queue.low_memory.is_low and not is_low:
+        queue.low_memory = LowMemory(False)
+        space.memory_base_bytes = space.limit_bytes
+
+
+def is_allowance_half_used(queue: Queue) -> bool:
+    space, usage = queue.space, queue.usage
+    return (
+        space.limit_bytes > 0
+        and 2 * usage.stored_bytes > space.memory_base_bytes + space.max_stored_bytes
+    ) or (
+        queue.is_disk_space_low
+        and 2 * usage.disk_bytes > space.disk_base_bytes + space.max_disk_bytes
+    )

@@ -1,0 +1,199 @@
+"""The table of all operations and their permissions.
+
+Client sessions send operations. Connections send commands, which use their session's current tube
+and watch list. Most commands are translated to operations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from raftd.jobs.auth import audit
+from raftd.jobs.auth.permissions import (
+    Check,
+    Refusal,
+    require,
+    require_operator,
+    require_policies,
+    require_put,
+    require_replay,
+    require_schedule,
+    require_successors,
+    require_use,
+    require_user,
+)
+from raftd.jobs.handlers import job_operations as jobs
+from raftd.jobs.handlers import put_runs, puts, replay, schedules
+from raftd.jobs.handlers import tube_operations as tubes
+from raftd.jobs.model.session import AnySession, ClientSession, ConnectionSession
+from raftd.jobs.sessions import clients, connections, subscriptions
+from raftd.jobs.state import Queue
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.users import Right
+
+#: Applies a command or operation. The reply is None if the session waits for a job.
+Transition = Callable[[Queue, Any, Any], r.Reply | None]
+
+
+def _operate(queue: Queue, session: ConnectionSession, command: c.Operate) -> r.MayOperate:
+    audit.record(queue, session, command.what, command.to, log=queue.access.records)
+    return r.MayOperate()
+
+
+def _change_access(
+    queue: Queue, session: ConnectionSession, command: c.ChangeAccess
+) -> r.AccessChanged | r.AccessRefused:
+    user = audit.find_user(queue, session)  # the change can remove the user
+    reply = queue.access.change(
+        command.changes, queue.now_ms, queue.applied_index, command.methods, session.login
+    )
+    if type(reply) is r.AccessChanged:
+        for action, target in audit.describe_changes(command.changes):
+            audit.record(queue, session, action, target, user, queue.access.records)
+    return reply
+
+
+def _end(queue: Queue, session: ClientSession, end: o.End) -> None:
+    queue.send_reply(session, r.RequestReply(session.last_id, r.Ended()))
+    session.releases = True
+    if end.keeps_jobs:
+        session.detach_reservations()
+    clients.end_session(queue, session)
+
+
+def _for_each_job(change: Callable[..., r.Reply]) -> Transition:
+    """Return a transition that calls `change` for each job in an operation.
+
+    The reply lists the jobs that were not changed, without reasons. Except for a touch, the reply
+    is `NotAuthorized` if no job was changed and permission was denied for at least one.
+    """
+
+    def apply(queue: Queue, session: AnySession, operation: o.JobsOperation) -> r.OperationReply:
+        _, *options = msgspec.structs.astuple(operation)
+        missed: list[int] = []
+        is_refused = False
+        for job in operation.jobs:
+            held = (job,) if isinstance(job, int) else job
+            reply = change(queue, session, *held, *options)
+            if type(reply) in (r.NotFound, r.NotAuthorized):
+                missed.append(held[0])
+                is_refused = is_refused or isinstance(reply, r.NotAuthorized)
+                if not isinstance(job, int):
+                    jobs.expire_if_revoked(queue, session, *job)
+        if is_refused and len(missed) == len(operation.jobs) and type(operation) is not o.Touch:
+            return r.NotAuthorized()
+        return r.UnchangedJobs(missed)
+
+    return apply
+
+
+_delete_each = _for_each_job(jobs.delete)
+
+
+def _delete(queue: Queue, session: AnySession, delete: o.Delete) -> r.Reply | None:
+    rejection = delete.result and puts.admit_results(queue, session, delete)
+    return rejection or _delete_each(queue, session, delete)
+
+
+def _get_operation(
+    session: ConnectionSession, command: c.Perform | c.Replay | c.ChangeSchedule
+) -> o.Operation:
+    return command.what
+
+
+#: Translations from connection commands to operations.
+TRANSLATIONS: dict[type, Callable[[ConnectionSession, Any], o.Operation]] = {
+    c.Kick: lambda session, kick: o.Kick(session.used.name, kick.count),
+    c.PauseTube: lambda session, pause: o.Pause(pause.tube, pause.pause_ms),
+    c.Declare: lambda session, declare: o.Declare(declare.tube),
+    c.Undeclare: lambda session, undeclare: o.Undeclare(undeclare.tube),
+    c.SetPolicies: lambda session, command: o.SetPolicies(command.changes),
+    c.PutUnique: lambda session, put: o.Put(
+        put.tube, [put.job], put.key, put.fingerprint, put.unique
+    ),
+    c.Perform: _get_operation,
+    c.Replay: _get_operation,
+    c.ChangeSchedule: _get_operation,
+}
+
+#: The transition and permission check for each operation and untranslated command. If the check is
+#: None, authentication is not required either.
+TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
+    o.Put: (puts.put_jobs, require(Right.PUT)),
+    o.DeleteAndPut: (puts.delete_and_put, require_successors),
+    o.Reserve: (subscriptions.reserve, require(Right.WORK)),
+    o.Subscribe: (subscriptions.subscribe, require(Right.WORK)),
+    o.Flow: (subscriptions.flow, require_user),
+    o.StopReserving: (subscriptions.stop_reserving, require_user),
+    **{kind: (_for_each_job(change), require_user) for kind, change in jobs.JOB_HANDLERS.items()},
+    o.Delete: (_delete, require_user),
+    o.ReportAttempt: (jobs.report_attempt, require(Right.WORK)),
+    o.Kick: (jobs.kick, require(Right.MANAGE)),
+    o.Pause: (tubes.pause, require(Right.MANAGE)),
+    o.Declare: (tubes.declare, require(Right.MANAGE)),
+    o.Undeclare: (tubes.undeclare, require(Right.MANAGE)),
+    o.SetPolicies: (tubes.set_policies, require_policies),
+    o.Replay: (replay.replay, require_replay),
+    o.Clear: (replay.clear, require(Right.MANAGE)),
+    o.SetSchedule: (schedules.set_schedule, require_schedule),
+    o.PauseSchedule: (schedules.pause, require_schedule),
+    o.RunSchedule: (schedules.run, require_schedule),
+    o.End: (_end, require_user),
+    # Connection commands. Single-job commands are frequent and have their own reply types.
+    c.Put: (puts.put_job, require_put),
+    c.PutRun: (put_runs.put_run, require_put),
+    c.PutMany: (puts.put_jobs, require(Right.PUT)),
+    c.PutBack: (puts.put_back, None),  # sent by the node if the reply to a delete could not be sent
+    c.Delete: (lambda q, s, x: jobs.delete(q, s, x.id, x.token), require_user),
+    c.Release: (
+        lambda q, s, x: jobs.release(q, s, x.id, x.token, x.delay_ms, x.pri),
+        require_user,
+    ),
+    c.Bury: (lambda q, s, x: jobs.bury(q, s, x.id, x.token, x.pri), require_user),
+    c.Touch: (lambda q, s, x: jobs.touch(q, s, x.id, x.token), require_user),
+    c.KickJob: (lambda q, s, x: jobs.kick_job(q, s, x.id), require_user),
+    c.Use: (connections.use, require_use),
+    c.Watch: (connections.watch, require(Right.WORK)),
+    c.Ignore: (connections.ignore, require_user),
+    c.Reserve: (connections.reserve, require_user),  # checked for each watched tube
+    c.ReserveJob: (connections.reserve_job, require_user),
+    c.LogIn: (connections.log_in, None),
+    c.Operate: (_operate, require_operator),
+    c.ChangeAccess: (_change_access, require_operator),
+}
+
+#: Operations for which the gateway budgets the worst case. Their transitions charge the real cost.
+_ESTIMATED = frozenset({o.Flow, o.StopReserving, o.End, o.Replay, o.Clear})
+
+
+def charge_operation(queue: Queue, operation: o.Operation) -> None:
+    """Charge an operation's budgeted cost, unless its transition charges the actual cost."""
+    if type(operation) not in _ESTIMATED:
+        queue.charge_to_batch(queue.costs.operation_cost(operation))
+
+
+def check_permission(queue: Queue, session: AnySession, command: object) -> Refusal | None:
+    """Return an error reply if a command or operation is not permitted, otherwise None."""
+    _, check = TRANSITIONS[type(command)]
+    if check is None or not queue.access.is_enabled:
+        return None
+    if queue.access.find_user(session.login, queue.now_ms) is None:
+        return r.NotAuthorized()
+    return check(queue, session, command) if check is not require_user else None
+
+
+def apply_command(queue: Queue, session: ConnectionSession, command: c.Command) -> r.Reply | None:
+    """Apply a connection command. The reply is None if the session waits for a job."""
+    operation: c.Command | o.Operation = command
+    row = TRANSITIONS.get(type(command))
+    if row is None:
+        operation = TRANSLATIONS[type(command)](session, command)
+        if type(command) is c.Perform:
+            charge_operation(queue, operation)
+        row = TRANSITIONS[type(operation)]
+    return check_permission(queue, session, operation) or row[0](queue, session, operation)

@@ -1,0 +1,76 @@
+"""Closing a parent job, and the actions of its timer."""
+
+from __future__ import annotations
+
+from raftd.jobs import reservations
+from raftd.jobs.auth import permissions
+from raftd.jobs.auth.permissions import Refusal
+from raftd.jobs.handlers import cancel_and_progress
+from raftd.jobs.model.job import Job
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import AnySession
+from raftd.jobs.policies import removal
+from raftd.jobs.state import Queue
+from raftd.jobs.workflows import parents_and_replacements
+from raftd.schema import replies as r
+from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.users import Right
+
+
+def find_parent(queue: Queue, session: AnySession, id: int) -> Job | Refusal:
+    """Return a parent job, or an error reply if the session may not put jobs into its tube."""
+    job = permissions.find_job(queue, session, id, Right.PUT)
+    return r.NotFound() if isinstance(job, Job) and id not in queue.workflows.parents else job
+
+
+def is_abandoned(queue: Queue, id: int) -> bool:
+    """Return whether a parent has expired or been deleted, so that new children have no parent.
+
+    Its children continue, and must be able to put their successors and siblings. This also applies
+    if the parent's outcome is no longer known.
+    """
+    if queue.level < VERSION_0_4_LEVEL or id > queue.last_id:
+        return False
+    if id in queue.jobs or id in queue.workflows.parents:
+        return False
+    ending = queue.tracking.endings.find_replicated(id)
+    return ending is None or ending[1] in ("expired", "removed")
+
+
+def close(queue: Queue, session: AnySession, id: int) -> r.Touched | Refusal:
+    """Let a parent become ready when its children have ended. Repeating this has no effect."""
+    job = find_parent(queue, session, id)
+    if not isinstance(job, Job):
+        return job
+    parent = queue.workflows.parents[id]
+    if parent.is_open:
+        parent.is_open = False
+        parents_and_replacements.set_timer(queue, id, None if parent.pending else queue.now_ms)
+    return r.Touched()
+
+
+def timer_fired(queue: Queue, id: int) -> None:
+    job, parent = queue.jobs.get(id), queue.workflows.parents[id]
+    parents_and_replacements.set_timer(queue, id, None)
+    if job is None:
+        _cancel_next_child(queue, id)
+    elif parent.is_open:
+        queue.policies.expired += 1
+        reservations.dequeue(queue, job)
+        removal.discard(queue, job, JobEventKind.EXPIRED)
+        queue.drop_if_unused(job.tube)
+    elif not parent.pending:  # a child can have been added since the timer was set
+        parents_and_replacements.end_wait(queue, job)
+
+
+def _cancel_next_child(queue: Queue, id: int) -> None:
+    parent = queue.workflows.parents[id]
+    child = parent.children[parent.cancelled_up_to]
+    parent.cancelled_up_to += 1
+    if parent.cancelled_up_to < len(parent.children):
+        parents_and_replacements.set_timer(queue, id, queue.now_ms)  # other due timers fire first
+    else:
+        parents_and_replacements.drop_parent(queue, id)
+    if child in queue.workflows.parent_ids:
+        queue.steps += queue.costs.eviction
+        cancel_and_progress.cancel_job(queue, queue.jobs[child])

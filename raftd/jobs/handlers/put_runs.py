@@ -1,0 +1,96 @@
+"""Runs: consecutive puts that differ only in their bodies, from one connection or from several.
+
+Permissions are checked once for a run, and it is admitted as a whole. If a put might be rejected or
+evict a job, the puts are applied one at a time instead, so a run never changes the result (I51).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import groupby, repeat
+from operator import attrgetter
+from typing import Any
+
+from raftd.jobs import placement
+from raftd.jobs.auth import permissions
+from raftd.jobs.capacity.request_costs import Cost
+from raftd.jobs.handlers import puts
+from raftd.jobs.model.session import ConnectionSession, GatewayState
+from raftd.jobs.model.tube import Tube
+from raftd.jobs.state import Queue
+from raftd.schema import commands as c
+from raftd.schema import replies as r
+
+#: Fewer puts are applied faster one at a time.
+MIN_RUN = 4
+
+_NUMBER, _BODY, _KEY = attrgetter("session"), attrgetter("body"), attrgetter("key")
+_PUT_FIELDS = attrgetter("pri", "delay_ms", "ttr_ms", "tube")
+_SESSION_FIELDS = attrgetter("used", "login", "waiting")
+
+
+def _admit(
+    queue: Queue, session: ConnectionSession, tube: Tube, bodies: list[bytes], delay_ms: int
+) -> bool:
+    """Admit the puts if all of them fit. Return whether they do."""
+    cost, lengths = Cost(), list(map(len, bodies))
+    cost.add_bodies(queue, tube.name, lengths, delay_ms)
+    # Sessions can differ in their reservations, so follow-ups are admitted one at a time.
+    return puts.admit_put(queue, session, cost, is_follow_up=False, run=lengths) is None
+
+
+def put_run(queue: Queue, session: ConnectionSession, run: c.PutRun) -> r.InsertedMany | r.Replies:
+    """Apply the pipelined puts of one connection."""
+    first_id, count = queue.last_id + 1, len(run.bodies)
+    if _admit(queue, session, session.used, run.bodies, run.delay_ms):
+        placement.insert(queue, session.used, run, run.bodies, [session.key] * count)
+    else:
+        singles = (
+            c.Put(run.session, run.pri, run.delay_ms, run.ttr_ms, body) for body in run.bodies
+        )
+        replies = [puts.put_job(queue, session, put) for put in singles]
+        if queue.last_id < first_id + count - 1:
+            return r.Replies(replies)
+    return r.InsertedMany(first_id, count, False)
+
+
+def apply_runs(queue: Queue, gateway: GatewayState, batch: list[c.Command]) -> Iterator[c.Command]:
+    """Apply the runs of `Put` commands in a batch, and yield the other commands.
+
+    The caller must apply each command before it requests the next.
+    """
+    for kind, similar in groupby(batch, type):
+        commands: list[Any] = list(similar)
+        if kind is not c.Put or len(commands) < MIN_RUN:
+            yield from commands
+            continue
+        sessions: list[Any] = list(map(gateway.sessions.get, map(_NUMBER, commands)))
+        if None in sessions:  # a put opens its session
+            yield from commands
+            continue
+        start = 0
+        fields = zip(map(_PUT_FIELDS, commands), map(_SESSION_FIELDS, sessions), strict=True)
+        for _, run in groupby(fields):
+            end = start + len(list(run))
+            part = commands[start:end]
+            if len(part) < MIN_RUN or not _put_all(queue, part, sessions[start:end]):
+                yield from part
+            start = end
+
+
+def _put_all(queue: Queue, run: list[c.Put], sessions: list[ConnectionSession]) -> bool:
+    """Apply the puts of `sessions` and reply to them. Return False if that is not possible."""
+    put, session, bodies = run[0], sessions[0], list(map(_BODY, run))
+    tube = queue.tubes.get(put.tube) if put.tube else session.used
+    # With waiting sessions, other replies would come between those of the run.
+    if tube is None or session.waiting or tube.waiters:
+        return False
+    if queue.access.is_enabled and permissions.require_put(queue, session, put):
+        return False
+    if not _admit(queue, session, tube, bodies, put.delay_ms):
+        return False
+    first_id = placement.insert(queue, tube, put, bodies, list(map(_KEY, sessions)))
+    replies = map(r.Inserted, range(first_id, first_id + len(run)))
+    queue.replies += zip(repeat(session.key[0]), map(_NUMBER, run), replies)
+    queue.charge_to_batch(len(run) * queue.costs.command)
+    return True

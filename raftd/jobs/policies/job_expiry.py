@@ -1,0 +1,39 @@
+"""The expiry of a job whose time to live has elapsed."""
+
+from __future__ import annotations
+
+from raftd.jobs import reservations
+from raftd.jobs.containers.timers import Kind
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.policies import overflow_and_dead_letters, records, removal
+from raftd.jobs.state import Queue
+from raftd.schema.policy import NO_POLICY
+
+
+def ttl_expired(queue: Queue, job: Job) -> None:
+    """Expire `job` if it is ready or delayed.
+
+    A reserved job expires only when it is requeued. A buried job stays buried.
+    """
+    record = queue.policies.policy_records[job.id]
+    queue.timers.remove((record.expires_ms, Kind.EXPIRE, job.id))
+    if not records.find_ttl_ms(queue, job):  # the limit was removed after the job was put
+        record.expires_ms = 0
+        return
+    record.has_expired = True
+    if job.state in (JobState.READY, JobState.DELAYED):
+        reservations.dequeue(queue, job)
+        expire(queue, job)
+
+
+def expire(queue: Queue, job: Job) -> None:
+    tube = job.tube
+    queue.policies.expired += 1
+    queue.steps += queue.costs.eviction
+    if (tube.policy or NO_POLICY).on_expire == "dead_letter":
+        overflow_and_dead_letters.dead_letter_job(queue, job, "expired")
+        return
+    removal.discard(queue, job, JobEventKind.EXPIRED)
+    reservations.reservation_ended(queue, tube)
+    queue.drop_if_unused(tube)

@@ -1,0 +1,55 @@
+"""Changes of tube policies (docs/queues.md: Managing policies)."""
+
+from __future__ import annotations
+
+from raftd.jobs import reservations
+from raftd.jobs.policies import rate_limit, tube_expiry
+from raftd.jobs.state import Queue
+from raftd.jobs.workflows import groups
+from raftd.limits import MAX_POLICIES
+from raftd.schema import replies as r
+from raftd.schema.policy import Policy, PolicyChange, forms_cycle
+
+
+def apply_changes(queue: Queue, changes: list[PolicyChange]) -> r.PoliciesSet | r.PolicyRefused:
+    """Apply policy changes atomically. Each change must be for a different tube."""
+    policies = queue.policies
+    current, new = policies.tubes, {change.tube: change.policy for change in changes}
+
+    def find_policy(name: str) -> Policy | None:
+        if name in new:
+            return new[name]
+        return current[name].policy if name in current else None
+
+    for change in changes:
+        version = current[change.tube].version if change.tube in current else 0
+        if change.version not in (None, version):
+            return r.PolicyRefused("conflict", change.tube, version)
+    for name in new:
+        if forms_cycle(name, find_policy):
+            return r.PolicyRefused("circle", name, 0)
+    added = sum(policy is not None and name not in current for name, policy in new.items())
+    if added and len(current) + added > MAX_POLICIES:
+        return r.PolicyRefused("too-many", changes[0].tube, 0)
+    policies.last_version += 1
+    for name, policy in new.items():
+        if policy is not None:
+            tube = current[name] = queue.tube(name)
+            tube.version = policies.last_version
+        elif name in current:
+            tube = current.pop(name)
+            tube.version = 0
+        else:
+            continue
+        old, tube.policy = tube.policy, policy
+        tube_expiry.reset(queue, tube, tube.is_temporary)
+        if tube.groups is not None:
+            groups.policy_changed(queue, tube)
+        # Refill the token bucket only if the rate or burst has changed, so that unrelated policy
+        # changes cannot bypass the rate limit.
+        if old is None or policy is None or (old.rate, old.burst) != (policy.rate, policy.burst):
+            tube.bucket_full_us = 0
+            rate_limit.clear_rate_limit(queue, tube)
+        reservations.dispatch(queue, tube)
+        queue.drop_if_unused(tube)
+    return r.PoliciesSet(policies.last_version)

@@ -1,0 +1,47 @@
+"""The removal of jobs that have expired, or were evicted, superseded or cancelled."""
+
+from __future__ import annotations
+
+from raftd.jobs import placement, reservations
+from raftd.jobs.model.job import Job, JobState, SessionKey
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.state import Queue
+from raftd.schema import replies as r
+
+_OUTCOMES: dict[JobEventKind, r.JobOutcome] = {
+    JobEventKind.EXPIRED: "expired",
+    JobEventKind.DROPPED: "removed",
+    JobEventKind.SUPERSEDED: "removed",
+    JobEventKind.CANCELLED: "cancelled",
+}
+
+
+def discard(queue: Queue, job: Job, event: JobEventKind) -> None:
+    """Remove a dequeued job that has expired, or was evicted, superseded or cancelled."""
+    placement.remove(queue, job, _OUTCOMES[event])
+    report_event(queue, job, event, None)
+
+
+def remove_if_cancelled(
+    queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None
+) -> bool:
+    """Remove a job whose reservation has ended with `event`, if it was cancelled meanwhile."""
+    if job.id not in queue.tracking.cancelled:
+        return False
+    report_event(queue, job, event, session)
+    discard_cancelled(queue, job)
+    return True
+
+
+def discard_cancelled(queue: Queue, job: Job) -> None:
+    """Remove a cancelled job that is neither queued nor reserved."""
+    tube = job.tube
+    discard(queue, job, JobEventKind.CANCELLED)
+    reservations.reservation_ended(queue, tube)
+    queue.drop_if_unused(tube)
+
+
+def report_event(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
+    """Report an event for a dequeued job. The listener must not see it as reserved."""
+    job.state = JobState.READY
+    queue.on_job_event(event, job, session)

@@ -1,0 +1,68 @@
+"""The retry of a job after a failed attempt: its backoff, and the limit on its attempts."""
+
+from __future__ import annotations
+
+from raftd.jobs import placement, reservations
+from raftd.jobs.model.job import Job, SessionKey
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.policies import job_expiry, overflow_and_dead_letters, records, removal
+from raftd.jobs.state import Queue
+from raftd.jobs.workflows import parents_and_replacements
+from raftd.schema.policy import DeadReason
+
+
+def job_failed(
+    queue: Queue,
+    job: Job,
+    delay_ms: int,
+    event: JobEventKind,
+    session: SessionKey | None,
+) -> None:
+    """Requeue `job` after a failed attempt, or dead-letter it if that was the last attempt.
+
+    `delay_ms` is the delay that the worker requested; 0 selects the policy's backoff. `event` and
+    `session` are passed to the job listener.
+    """
+    policy = job.tube.policy
+    if policy is not None:
+        attempts = records.failed_attempts(queue, job)
+        if policy.max_attempts and attempts >= policy.max_attempts:
+            last_attempt_failed(queue, job, "attempts", event, session)
+            return
+        queue.edit_activity(job).delay_ms = delay_ms = delay_ms or policy.delay_ms(job.id, attempts)
+    requeue(queue, job, delay_ms, event, session)
+
+
+def last_attempt_failed(
+    queue: Queue, job: Job, reason: DeadReason, event: JobEventKind, session: SessionKey | None
+) -> None:
+    """Report a failed attempt, and dead-letter `job`."""
+    if removal.remove_if_cancelled(queue, job, event, session):
+        return
+    removal.report_event(queue, job, event, session)
+    queue.steps += queue.costs.eviction
+    overflow_and_dead_letters.dead_letter_job(queue, job, reason)
+
+
+def requeue(
+    queue: Queue,
+    job: Job,
+    delay_ms: int,
+    event: JobEventKind,
+    session: SessionKey | None,
+) -> None:
+    """Return `job` to its tube, or expire it if its time to live elapsed while it was reserved.
+
+    If its replacement is waiting, the job is removed, so that the replacement runs instead.
+    """
+    if removal.remove_if_cancelled(queue, job, event, session):
+        return
+    if queue.policy_record(job).has_expired and records.find_ttl_ms(queue, job):
+        removal.report_event(queue, job, event, session)
+        job_expiry.expire(queue, job)
+    elif queue.workflows.replacements and parents_and_replacements.is_superseded(queue, job):
+        removal.report_event(queue, job, event, session)
+        removal.discard(queue, job, JobEventKind.SUPERSEDED)
+        reservations.reservation_ended(queue, job.tube)
+    else:
+        placement.enqueue(queue, job, delay_ms, event, session)

@@ -1,0 +1,136 @@
+"""Jobs that wait for other jobs: a parent for its children, and a replacement for a reserved job.
+
+Such a job is delayed without a timer (`Job.is_waiting`), so clients need no new state (I49). Its
+time to live starts when the wait ends.
+
+A parent has one timer. While the parent is open, the timer removes it. Later it makes the parent
+ready, or cancels the next child of a cancelled parent (`handlers/parent_closing.py`).
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+
+from raftd.jobs.containers.timers import Kind
+from raftd.jobs.model.job import WAITING_MS, Job
+from raftd.jobs.policies import records
+from raftd.jobs.state import Queue
+from raftd.jobs.workflows.tables import Parent
+from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.replies import JobOutcome
+
+
+def open_parent(queue: Queue, job: Job, open_ms: int) -> None:
+    """Make `job` a parent that is removed unless it is closed within `open_ms`."""
+    queue.workflows.parents[job.id] = Parent(True, array("q"), {})
+    set_timer(queue, job.id, queue.now_ms + open_ms)
+
+
+def add_child(queue: Queue, job: Job, parent_id: int) -> None:
+    """Make `job` a child of `parent_id`, unless that job has expired or been deleted."""
+    workflows = queue.workflows
+    parent = workflows.parents.get(parent_id)
+    if parent is None:
+        return
+    parent.children.append(job.id)
+    workflows.child_count += 1
+    workflows.parent_ids[job.id] = parent_id
+
+
+def restore_child(queue: Queue, job: Job, parent_id: int) -> None:
+    """Make a parent that still waits count a finished child that is put back as pending again."""
+    parent, parent_job = queue.workflows.parents.get(parent_id), queue.jobs.get(parent_id)
+    if parent is None or parent_job is None or not parent_job.is_waiting:
+        return
+    index = bisect_left(parent.children, job.id)
+    if job.id in parent.children[index : index + 1] and parent.outcomes.get("done"):
+        parent.outcomes["done"] -= 1
+        queue.workflows.parent_ids[job.id] = parent_id
+
+
+def find_parent_id(queue: Queue, job: Job) -> int:
+    """Return the parent of a child that has not ended or is dead, or 0."""
+    workflows = queue.workflows
+    former_id = workflows.former_parent_ids.get(job.id)
+    if former_id is not None and queue.policy_record(job).dead_reason:
+        return former_id
+    return workflows.parent_ids.get(job.id) or 0
+
+
+def find_result_reader(queue: Queue, job: Job) -> int:
+    """Return the id of the parent for which the result of `job` must be kept, or 0."""
+    id = queue.workflows.parent_ids.get(job.id)
+    return id if id and id in queue.jobs and id in queue.workflows.parents else 0
+
+
+def set_timer(queue: Queue, id: int, due_ms: int | None) -> None:
+    """Set the timer of a parent, or remove it if `due_ms` is None."""
+    parent = queue.workflows.parents[id]
+    if parent.timer_ms is not None:
+        queue.timers.remove((parent.timer_ms, Kind.PARENT, id))
+    parent.timer_ms = due_ms
+    if due_ms is not None:
+        queue.timers.add((due_ms, Kind.PARENT, id))
+
+
+def drop_parent(queue: Queue, id: int) -> None:
+    set_timer(queue, id, None)
+    queue.workflows.child_count -= len(queue.workflows.parents.pop(id).children)
+
+
+def count_buried(queue: Queue, job: Job, change: int) -> None:
+    """Add `change` to the number of buried children of the job's parent, if it has one."""
+    parent = queue.workflows.parents.get(queue.workflows.parent_ids.get(job.id) or 0)
+    if parent is not None:
+        parent.buried += change
+
+
+def is_superseded(queue: Queue, job: Job) -> bool:
+    """Return whether a replacement is waiting for `job`, and runs instead of its next attempt."""
+    replacement = queue.jobs.get(queue.workflows.replacements.get(job.id, 0))
+    return queue.level >= VERSION_0_4_LEVEL and replacement is not None and replacement.is_waiting
+
+
+def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
+    """Inform the jobs that wait for `job`, which has died or is being removed.
+
+    Only the first end of a job counts.
+    """
+    workflows = queue.workflows
+    replacement = queue.jobs.get(workflows.replacements.pop(job.id, 0))
+    if replacement is not None and replacement.is_waiting:
+        end_wait(queue, replacement)
+    parent_id = workflows.parent_ids.get(job.id)
+    if parent_id is None:
+        return
+    workflows.parent_ids.discard(job.id)
+    if outcome == "dead" and queue.level >= VERSION_0_4_LEVEL:
+        workflows.former_parent_ids[job.id] = parent_id
+    parent = workflows.parents.get(parent_id)
+    if parent is not None:
+        parent.outcomes[outcome] = parent.outcomes.get(outcome, 0) + 1
+        if parent.timer_ms is None and not parent.pending:
+            set_timer(queue, parent_id, queue.now_ms)
+
+
+def job_removed(queue: Queue, job: Job, outcome: JobOutcome) -> None:
+    """End the dependencies of `job`. If it was cancelled, start to cancel its children."""
+    job_ended(queue, job, outcome)
+    parent = queue.workflows.parents.get(job.id)
+    if parent is None:
+        return
+    queue.policies.finished.parent_removed(job.id)
+    if outcome == "cancelled" and parent.pending:
+        set_timer(queue, job.id, queue.now_ms)
+    else:
+        drop_parent(queue, job.id)
+
+
+def end_wait(queue: Queue, job: Job) -> None:
+    """Turn a waiting job into an ordinary delayed job, which is due when its delay has passed."""
+    job.tube.delayed.remove((job.due_ms, job.id))
+    job.due_ms = max(queue.now_ms, job.due_ms - WAITING_MS)
+    job.tube.delayed.add((job.due_ms, job.id))
+    queue.timers.add((job.due_ms, Kind.DELAY, job.id))
+    records.start_ttl(queue, job)

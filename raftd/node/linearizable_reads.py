@@ -1,0 +1,102 @@
+"""Linearizable reads.
+
+All waiting reads share one ReadIndex request. They run when this node has applied the index that
+the leader returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from heapq import heappop, heappush
+from typing import NamedTuple
+
+from raftd.jobs.machine import StateMachine
+from raftd.node.bodies.held_replies import HeldReplies
+from raftd.node.gateway.ordered_channel import Read
+from raftd.node.request_numbers import generate_request_numbers
+from raftd.node.state import NodeState
+from raftd.raft.ready import ReadState
+
+
+class _Round(NamedTuple):
+    reads: list[Read]
+    requested_ms: int
+
+
+class Reads:
+    """Linearizable reads on `node`.
+
+    An unanswered request is retried after two election timeouts. `wake` schedules the next loop
+    iteration.
+    """
+
+    def __init__(
+        self, node: NodeState, held_replies: HeldReplies, wake: Callable[[], None]
+    ) -> None:
+        self._raft = node.raft
+        self._gateway = node.gateway
+        self._timeout_ms = 2 * node.config.election_timeout_ms
+        self._budget = node.budgets.reads
+        self._held_replies = held_replies
+        self._wake = wake
+        #: Pending ReadIndex requests, by number.
+        self._rounds: dict[int, _Round] = {}
+        #: Heap of (index, number, log time, reads) for confirmed requests.
+        self.confirmed_rounds: list[tuple[int, int, int, list[Read]]] = []
+        self._numbers = generate_request_numbers(node.raft.incarnation)
+
+    @property
+    def pending(self) -> int:
+        """The number of requests awaiting a reply or waiting for their index to be applied."""
+        return len(self._rounds) + len(self.confirmed_rounds)
+
+    def start_round(self, now_ms: int) -> None:
+        """Request a read index from the leader for all waiting reads."""
+        reads = list(self._gateway.reads.values())
+        self._gateway.reads.clear()
+        number = next(self._numbers)
+        self._rounds[number] = _Round(reads, now_ms)
+        self._raft.read_index(number)
+
+    def tick(self, now_ms: int) -> None:
+        """Retry timed-out requests by adding their reads to the next request."""
+        for number, round_ in list(self._rounds.items()):
+            if now_ms - round_.requested_ms > self._timeout_ms:
+                self._gateway.await_read_index(self._rounds.pop(number).reads)
+
+    def leader_changed(self) -> None:
+        """Retry all requests, because the previous leader will not reply."""
+        for round_ in self._rounds.values():
+            self._gateway.await_read_index(round_.reads)
+        self._rounds.clear()
+
+    def confirmed(self, state: ReadState) -> None:
+        """Process a read index. The reads run when entry `state.index` has been applied."""
+        round_ = self._rounds.pop(state.context, None)
+        if round_ is not None:
+            heappush(
+                self.confirmed_rounds, (state.index, state.context, state.clock_ms, round_.reads)
+            )
+
+    def run(self, machine: StateMachine, is_open: bool) -> None:
+        """Run the reads whose index has been applied, within this iteration's budget.
+
+        `is_open` indicates whether `machine` contains this process's sessions.
+        """
+        while self.confirmed_rounds and self.confirmed_rounds[0][0] <= machine.applied_index:
+            index, number, clock_ms, reads = heappop(self.confirmed_rounds)
+            now_ms = max(clock_ms, machine.now_ms)
+            at_index = max(index, machine.applied_index)
+            for position, read in enumerate(reads):
+                # The next iteration runs the rest, with the same or a newer state.
+                if self._budget.remaining <= 0:
+                    heappush(self.confirmed_rounds, (index, number, clock_ms, reads[position:]))
+                    self._wake()
+                    return
+                result = read.query(
+                    machine, now_ms, self._raft.node, read.session.number if is_open else 0
+                )
+                self._budget.spend(read.steps(machine, result))
+                send = partial(read.session.read_completed, read, index=at_index)
+                self._held_replies.deliver(read.session, result, send)

@@ -1,0 +1,127 @@
+"""Leadership transfer (R32): on request, or because the disk of the leader is filling up."""
+
+from __future__ import annotations
+
+from raftd.raft.admin_results import AdminOutcome, AdminRefused
+from raftd.raft.membership import format_nodes
+from raftd.raft.messages import TimeoutNow
+from raftd.raft.quorum import has_majority
+from raftd.raft.replication import Replication
+from raftd.raft.state import RaftState
+
+
+class Leadership:
+    """Leadership transfer, and the disk space of the voters.
+
+    An instance belongs to one term of `raft` and is discarded when the term ends (R32).
+    """
+
+    def __init__(self, raft: RaftState, replication: Replication) -> None:
+        self._raft = raft
+        self._replication = replication
+        #: The target of the current transfer, or 0. No entries are proposed during a transfer.
+        self.transfer_target = 0
+        #: The tick at which the current transfer is canceled.
+        self.timeout_tick = 0
+        self._is_timeout_now_sent = False
+        self._start_tick = self._hand_over_tick = raft.tick_count
+
+    # -- transfer (R32) -----------------------------------------------------------------------
+
+    def transfer(self, target: int) -> None:
+        """Start a leadership transfer to `target`. It is canceled after an election timeout.
+
+        Raises Refused.
+        """
+        raft = self._raft
+        voters = raft.membership.latest.voters
+        if target == raft.node:
+            raise AdminRefused(AdminOutcome.ALREADY_LEADER, f"node {target} is already the leader")
+        if target not in voters:
+            raise AdminRefused(
+                AdminOutcome.NOT_VOTER,
+                f"node {target} is not a voter; the voters are {format_nodes(voters)}",
+            )
+        self.check_no_transfer()
+        if not self._replication.is_active(target):
+            raise AdminRefused(
+                AdminOutcome.NOT_ACTIVE, f"no reply from node {target} within an election timeout"
+            )
+        self.transfer_target = target
+        self.timeout_tick = raft.tick_count + raft.election_ticks
+        self._is_timeout_now_sent = False
+
+    def check_no_transfer(self) -> None:
+        if self.transfer_target:
+            raise AdminRefused(
+                AdminOutcome.TRANSFER_IN_PROGRESS,
+                f"leadership is being transferred to node {self.transfer_target}; try again later",
+            )
+
+    def find_transfer_target(self) -> int:
+        """Return the active voter with the most complete log, or 0 if no voter is active."""
+        active = filter(self._replication.is_active, sorted(self._raft.membership.latest.voters))
+        return max(active, key=lambda peer: self._replication.progress[peer].match_index, default=0)
+
+    def advance_transfer(self) -> None:
+        """Send TimeoutNow once the target has the whole log."""
+        if self._is_timeout_now_sent:
+            return
+        progress = self._replication.progress.get(self.transfer_target)
+        if progress is not None and progress.match_index == self._raft.log.last_index:
+            self._is_timeout_now_sent = True
+            self._raft.send(self.transfer_target, TimeoutNow(self._raft.term))
+
+    def tick(self) -> None:
+        """Cancel a transfer that has timed out, and start one if the disk is filling up."""
+        if self.transfer_target and self._raft.tick_count >= self.timeout_tick:
+            self.transfer_target = 0
+        if self._raft.room.is_limited:
+            self._hand_over()
+
+    # -- disk space ---------------------------------------------------------------------------
+
+    def _hand_over(self) -> None:
+        """Transfer leadership to a voter with more room, if only the reserve is left (R37)."""
+        raft, room, followers = self._raft, self._raft.room, self._replication.progress
+        if self.transfer_target or raft.tick_count < self._hand_over_tick:
+            return
+        is_in_reserve = raft.is_low_on_disk and room.free_bytes < room.reserve_bytes
+        if not (is_in_reserve or room.refused_bytes):
+            return
+        # Nodes that are all low on disk space would otherwise keep handing over to each other.
+        candidates = [
+            peer
+            for peer in sorted(raft.membership.latest.voters)
+            if self._replication.is_active(peer)
+            and self._replication.is_caught_up(peer)
+            and not followers[peer].is_full
+            and (room.refused_bytes or not followers[peer].is_low_on_disk)
+        ]
+        if candidates:
+            self._hand_over_tick = raft.tick_count + 4 * raft.election_ticks
+            self.transfer(min(candidates, key=lambda peer: followers[peer].is_low_on_disk))
+
+    @property
+    def has_space(self) -> bool | None:
+        """Whether the active nodes with enough disk space form a quorum.
+
+        The value is None if too few nodes are active, or if this leader was just elected and more
+        replies may arrive.
+        """
+        raft, followers = self._raft, self._replication.progress
+        active = {peer for peer in followers if self._replication.is_active(peer)} | {raft.node}
+        # A follower that is receiving a snapshot cannot acknowledge new entries.
+        unavailable = {
+            peer
+            for peer, progress in followers.items()
+            if progress.is_low_on_disk or progress.transfer is not None
+        }
+        if raft.is_low_on_disk:
+            unavailable.add(raft.node)
+        if has_majority(raft.membership.voter_sets, active - unavailable):
+            return True
+        is_known = active >= raft.voters or (
+            raft.tick_count - self._start_tick >= raft.election_ticks
+        )
+        return False if is_known and has_majority(raft.membership.voter_sets, active) else None

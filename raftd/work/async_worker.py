@@ -1,0 +1,252 @@
+"""A worker that runs `async def` functions as asyncio tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Any
+
+from raftd.client.asynchronous import AsyncClient, AsyncJob
+from raftd.errors import RaftdError
+from raftd.work.executor import AttemptExecutor, current_attempt
+from raftd.work.heartbeat import Heartbeat
+from raftd.work.options import (
+    REPORT_TIMEOUT_S,
+    JobFunction,
+    WorkOptions,
+    exit_later,
+    exit_now,
+    log,
+)
+from raftd.work.outcome import Attempt
+from raftd.work.policy_reader import PolicyReader
+from raftd.work.recycling import Recycling
+from raftd.work.reserving.burst import Burst
+from raftd.work.reserving.prefetch import Prefetcher
+from raftd.work.signals import handle_stop_signals, leave_signals_to_main_thread
+from raftd.work.stuck_calls import RESTART_ADVICE, STUCK_STATUS, AbandonedCalls, format_stack
+
+#: Seconds to wait for cancelled tasks after the grace period, and after a second signal.
+_CANCEL_TIMEOUT_S = 3.0
+_FORCED_EXIT_TIMEOUT_S = 0.5
+#: Seconds that a task has to end after it was cancelled for the second time.
+_ABANDON_DELAY_S = 1.0
+#: Seconds between checks for a blocked event loop, and the minimum time that it has to respond.
+_LOOP_CHECK_S = 1.0
+
+
+class Tasks:
+    """A worker that runs jobs as asyncio tasks, with a function for each tube.
+
+    Shutdown works as in `Threads`, except that running tasks are cancelled. A task is also
+    cancelled if its job is lost or cancelled. After a cancellation or a time limit, a task that
+    outlasts the stop timeout is cancelled again, and then abandoned.
+    """
+
+    def __init__(self, options: WorkOptions, heartbeat: Heartbeat) -> None:
+        self._options = options
+        self._heartbeat = heartbeat
+        self._recycling = Recycling(options, heartbeat)
+        self._stop_reserving: Callable[[], None] = lambda: None
+        self._client = AsyncClient(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
+        self.policies = PolicyReader(self._client)
+        self._prefetcher: Prefetcher | None = None
+        self._abandoned = AbandonedCalls()
+        self._executor = AttemptExecutor()
+        self._slots = asyncio.Semaphore(options.concurrency)
+        self._tasks: set[asyncio.Task[None]] = set()
+        #: Attempts whose function has neither returned nor been abandoned.
+        self._calls: set[Attempt] = set()
+        #: Set by the first signal, or when too many calls have been abandoned.
+        self._stopping = asyncio.Event()
+        self._second_signal = asyncio.Event()
+        self._signals: list[int] = []
+
+    @property
+    def has_stuck_calls(self) -> bool:
+        """Whether an abandoned task, or a thread of a cancelled task, is still running."""
+        return self._abandoned.is_any_stuck or self._executor.has_interrupted_calls
+
+    async def run(self, functions: Mapping[str, JobFunction]) -> int:
+        """Run until a stop signal arrives, the burst ends or the process is due for recycling.
+
+        Return the exit status. Raises RaftdError.
+        """
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(self._executor)
+        handle_stop_signals(lambda number: self._signal(loop, number))
+        threading.Thread(target=self._watch_loop, args=(loop,), daemon=True).start()
+        self._options.log_start()
+        async with self._client:
+            reserving = loop.create_task(self._reserve_jobs(functions))
+            stopping = loop.create_task(self._stopping.wait())
+            await asyncio.wait({reserving, stopping}, return_when=asyncio.FIRST_COMPLETED)
+            reserving.cancel()
+            with suppress(asyncio.CancelledError):
+                await reserving
+            self._options.log_stop(len(self._tasks))
+            second_signal = loop.create_task(self._second_signal.wait())
+            await self._wait_for_tasks(self._options.grace_s, second_signal)
+            status = self._exit_status()
+            for task in self._tasks:
+                task.cancel("the worker is stopping")
+            await self._wait_for_tasks(
+                _FORCED_EXIT_TIMEOUT_S if second_signal.done() else _CANCEL_TIMEOUT_S
+            )
+            for task in self._tasks:  # kill commands that ignored SIGTERM
+                task.cancel("the worker is stopping")
+            await self._wait_for_tasks(_FORCED_EXIT_TIMEOUT_S)
+        return status
+
+    def _exit_status(self) -> int:
+        if len(self._signals) > 1:
+            return 128 + self._signals[1]
+        if self._abandoned.is_full and not self._signals:
+            return STUCK_STATUS
+        return 1 if self._tasks else 0
+
+    def _signal(self, loop: asyncio.AbstractEventLoop, number: int) -> None:
+        """Notify the event loop, and schedule a forced exit in case the loop is blocked."""
+        self._signals.append(number)
+        if len(self._signals) == 1:
+            exit_later(self._options.grace_s + 2 * _CANCEL_TIMEOUT_S, 128 + number)
+            loop.call_soon_threadsafe(self._stopping.set)
+        else:
+            exit_later(_CANCEL_TIMEOUT_S, 128 + number)
+            loop.call_soon_threadsafe(self._second_signal.set)
+
+    def _watch_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Exit if the event loop stays blocked after a time limit. This runs in its own thread."""
+        leave_signals_to_main_thread()
+        timeout_s = max(self._options.stop_timeout_s, _LOOP_CHECK_S)
+        while not loop.is_closed():
+            time.sleep(_LOOP_CHECK_S)  # a blocked loop sends no event
+            if any(attempt.is_overdue for attempt in self._calls.copy()):
+                responded = threading.Event()
+                with suppress(RuntimeError):  # the loop has just been closed
+                    loop.call_soon_threadsafe(responded.set)
+                    if not responded.wait(timeout_s):
+                        log.error(
+                            f"the event loop is still blocked {timeout_s:g} s after a time limit; "
+                            f"{RESTART_ADVICE}\n{format_stack(threading.main_thread())}"
+                        )
+                        exit_now(STUCK_STATUS)
+
+    async def _wait_for_tasks(self, seconds: float, *signals: asyncio.Task[Any]) -> None:
+        """Wait up to `seconds` for all tasks to finish or for one of `signals` to arrive."""
+        deadline_s = time.monotonic() + seconds
+        while (
+            self._tasks
+            and not any(signal.done() for signal in signals)
+            and (remaining_s := deadline_s - time.monotonic()) > 0
+        ):
+            await asyncio.wait(
+                {*self._tasks, *signals},
+                timeout=min(remaining_s, _ABANDON_DELAY_S),  # an abandoned task never finishes
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+
+    async def _reserve_jobs(self, functions: Mapping[str, JobFunction]) -> None:
+        options = self._options
+        if options.is_burst:
+            burst = Burst(self._client, options.tubes, self.policies)
+            reserve, self._stop_reserving = burst.reserve, burst.stop
+        else:
+            jobs = self._client.jobs(
+                *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
+            )
+            reserve, self._stop_reserving = partial(anext, jobs, None), jobs.stop
+            if options.adapts_prefetch:
+                self._prefetcher = Prefetcher(self._client, jobs._subscription)
+                self._adjust_prefetch(self._prefetcher)
+        try:
+            while await self._slots.acquire() and self._recycling.allow_reserve():
+                if (job := await reserve()) is None:
+                    break
+                self._start_task(self._run_job(job, functions[job.tube]))
+                if self._recycling.check_jobs():
+                    self._stop_reserving()
+            await self._wait_for_tasks(inf)  # only a signal limits the time of running functions
+        finally:
+            self._stop_reserving()
+
+    def _adjust_prefetch(self, prefetcher: Prefetcher) -> None:
+        if not self._client.core.is_closed:
+            asyncio.get_running_loop().call_later(
+                prefetcher.adjust(), self._adjust_prefetch, prefetcher
+            )
+
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _run_job(self, job: AsyncJob, function: JobFunction) -> None:
+        attempt = Attempt(job)
+        current_attempt.set(attempt)
+        self._calls.add(attempt)
+        self._heartbeat.call_started(attempt)
+        await attempt.call_async(function, job, self._stop_call)
+        if attempt not in self._calls:
+            return  # abandoned
+        self._call_ended(attempt)
+        task = asyncio.current_task()
+        assert task is not None
+        # The function may have replaced the CancelledError with another exception.
+        is_interrupted = attempt.error is not None and task.cancelling() > 0
+        if is_interrupted and not (job.cancelled or job.timed_out):
+            await self._job_interrupted(job, attempt)
+        else:
+            await self._report(attempt, has_returned=True)
+
+    def _call_ended(self, attempt: Attempt) -> None:
+        self._calls.remove(attempt)
+        self._heartbeat.call_ended(attempt)
+        if self._prefetcher is not None:
+            self._prefetcher.job_ended(attempt)
+        if self._recycling.check_memory():
+            self._stop_reserving()
+        self._slots.release()  # the next job does not wait for the commit of this outcome
+
+    async def _report(self, attempt: Attempt, has_returned: bool) -> None:
+        attempt.conclude(self._options.retry_delay_s, has_returned)
+        try:
+            problem = await attempt.commit(waits_for_room=True)
+        except asyncio.CancelledError:
+            attempt.warn("released because the worker is stopping")
+            raise
+        if attempt.log_outcome(problem, self._options.log_tracebacks):
+            await self.policies.log_consequences([attempt])
+
+    async def _job_interrupted(self, job: AsyncJob, attempt: Attempt) -> None:
+        if job.lost:
+            attempt.warn("cancelled because the reservation has expired")
+            return
+        with suppress(RaftdError):
+            await job.release()
+        attempt.warn("released because the worker is stopping")
+
+    def _stop_call(self, attempt: Attempt) -> None:
+        attempt.interrupt()
+        if attempt.stop_reason:
+            loop = asyncio.get_running_loop()
+            loop.call_later(self._options.stop_timeout_s, attempt.interrupt)
+            loop.call_later(self._options.stop_timeout_s + _ABANDON_DELAY_S, self._abandon, attempt)
+
+    def _abandon(self, attempt: Attempt) -> None:
+        """Stop waiting for the task and the threads of an attempt, if they are still running."""
+        description = attempt.describe_stuck(self._options.stop_timeout_s)
+        for thread in self._executor.find_threads(attempt):
+            self._abandoned.add(thread, description, partial(self._executor.runs, thread, attempt))
+        if (task := attempt.task) is not None and attempt in self._calls:
+            self._call_ended(attempt)
+            self._tasks.discard(task)
+            self._abandoned.add(task, description, lambda: not task.done())
+            self._start_task(self._report(attempt, has_returned=False))
+        if self._abandoned.is_full:
+            self._stopping.set()

@@ -1,0 +1,290 @@
+"""A worker that calls functions in threads."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import count
+from math import inf
+from queue import Empty, SimpleQueue
+
+from raftd.client.blocking import Client, Job
+from raftd.errors import RaftdError
+from raftd.work.bridge import run_blocking
+from raftd.work.heartbeat import Heartbeat
+from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
+from raftd.work.outcome import Attempt
+from raftd.work.policy_reader import PolicyReader
+from raftd.work.recycling import Recycling
+from raftd.work.reserving.burst import Burst
+from raftd.work.reserving.prefetch import Prefetcher
+from raftd.work.signals import handle_stop_signals
+from raftd.work.stuck_calls import STUCK_STATUS, AbandonedCalls
+
+#: Maximum time in seconds that the main thread blocks, so that it can run signal handlers and find
+#: stuck functions.
+_CHECK_INTERVAL_S = 0.2
+#: Seconds allowed for releasing unfinished jobs when the worker exits.
+_FORCED_EXIT_TIMEOUT_S = 0.5
+#: Seconds allowed for closing the client, which waits for the function's calls with `wait=False`.
+_CLOSE_TIMEOUT_S = 3.0
+#: Maximum number of outcomes waiting to be logged. Worker threads block at this limit.
+_MAX_UNLOGGED = 1_000
+
+#: A signal number, a thread that has ended, the exception that ended a thread, or an attempt and
+#: the result of reporting it.
+_Event = int | threading.Thread | BaseException | tuple[Attempt, RaftdError | None]
+
+
+class Threads:
+    """A worker that runs jobs in threads, with a function for each tube.
+
+    On the first stop signal, the worker stops reserving jobs and the grace period begins. When that
+    period expires or a second signal arrives, unfinished jobs are released without recording a
+    failed attempt.
+
+    If some of the functions are `async def` functions, they share an event loop, and each of their
+    jobs occupies a thread that waits for it.
+    """
+
+    def __init__(
+        self, options: WorkOptions, functions: Mapping[str, JobFunction], heartbeat: Heartbeat
+    ) -> None:
+        self._options = options
+        self._heartbeat = heartbeat
+        self._recycling = Recycling(options, heartbeat)
+        self._functions = functions
+        self._async_tubes = {tube for tube, function in functions.items() if is_async(function)}
+        self._loop = asyncio.new_event_loop() if self._async_tubes else None
+        self._client = Client(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
+        self._policies = PolicyReader(self._client)
+        #: Waits for the next job, and returns None when the worker stops.
+        self._reserve: Callable[[], Job | None] = lambda: None
+        self._stop_reserving: Callable[[], None] = lambda: None
+        self._prefetcher: Prefetcher | None = None
+        #: Attempts whose outcome has not been committed and logged yet.
+        self._running: set[Attempt] = set()
+        #: Attempts whose function has not returned. The thread that removes an attempt reports it.
+        self._calls: dict[Attempt, threading.Thread] = {}
+        #: Times by which the functions that must stop have to return.
+        self._deadlines_s: dict[Attempt, float] = {}
+        #: Times at which the deletes are repeated for whose results the cluster had no room.
+        self._repeats_s: dict[Attempt, float] = {}
+        self._abandoned = AbandonedCalls()
+        self._log_slots = threading.Semaphore(_MAX_UNLOGGED)
+        self._events: SimpleQueue[_Event] = SimpleQueue()
+        #: Failed attempts whose consequences have not been logged yet. None marks the end.
+        self._failures: SimpleQueue[Attempt | None] = SimpleQueue()
+        self._signals: list[int] = []
+        self._threads: set[threading.Thread] = set()
+        self._thread_numbers = count(1)
+
+    @property
+    def has_stuck_calls(self) -> bool:
+        """Whether an abandoned function is still running."""
+        return self._abandoned.is_any_stuck
+
+    @property
+    def _is_stopping(self) -> bool:
+        return bool(self._signals) or self._abandoned.is_full
+
+    def run(self) -> int:
+        """Run until a stop signal arrives, the burst ends or the process is due for recycling.
+
+        Return the exit status. Raises RaftdError if a client operation fails.
+        """
+        handle_stop_signals(self._events.put)
+        options = self._options
+        options.log_start()
+        failure_logger = _start_daemon(self._log_consequences)
+        if self._loop is not None:
+            _start_daemon(self._loop.run_forever)
+        try:
+            self._stop_reserving = self._start_reserving()
+            for _ in range(options.concurrency):
+                self._start_thread()
+            self._wait(lambda: self._is_stopping)
+            self._stop_reserving()
+            options.log_stop(len(self._running))
+            deadline_s = time.monotonic() + options.grace_s
+            self._wait(lambda: len(self._signals) > 1 or time.monotonic() >= deadline_s)
+            return self._exit_status()
+        finally:
+            timeout_s = _FORCED_EXIT_TIMEOUT_S if self._running else _CLOSE_TIMEOUT_S
+            self._failures.put(None)
+            failure_logger.join(timeout_s)
+            _start_daemon(self._client.close).join(timeout_s)
+
+    def _start_reserving(self) -> Callable[[], None]:
+        """Set `_reserve`. Return a function that stops reserving."""
+        options = self._options
+        if not options.is_burst:
+            jobs = self._client.jobs(
+                *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
+            )
+            self._reserve = partial(next, jobs, None)
+            if options.adapts_prefetch:
+                self._prefetcher = Prefetcher(self._client, jobs._subscription)
+            return jobs.stop
+        burst, lock = Burst(self._client, options.tubes, self._policies), threading.Lock()
+
+        def reserve() -> Job | None:
+            with lock:
+                job: Job | None = run_blocking(burst.reserve())
+                return job
+
+        self._reserve = reserve
+        return burst.stop
+
+    def _start_thread(self, abandoned: Attempt | None = None) -> None:
+        name = f"worker {next(self._thread_numbers)}"
+        self._threads.add(_start_daemon(lambda: self._run_jobs(abandoned), name))
+
+    def _wait(self, is_over: Callable[[], bool]) -> None:
+        """Log outcomes and replace stuck threads until all work is done or `is_over` returns true.
+
+        If a thread failed, re-raise its exception.
+        """
+        check_s = 0.0
+        adjust_s = 0.0 if self._prefetcher is not None else inf
+        while (self._threads or self._running) and not is_over():
+            if (now_s := time.monotonic()) >= check_s:
+                check_s = now_s + _CHECK_INTERVAL_S
+                self._replace_stuck_threads(now_s)
+                self._repeat_deletes(now_s)
+            if self._prefetcher is not None and now_s >= adjust_s:
+                adjust_s = now_s + self._prefetcher.adjust()
+            try:
+                event = self._events.get(timeout=min(check_s, adjust_s) - now_s)
+            except Empty:
+                continue
+            match event:
+                case int():
+                    self._signals.append(event)
+                case BaseException():
+                    raise event
+                case threading.Thread():
+                    self._threads.remove(event)
+                case attempt, problem:
+                    self._outcome_reported(attempt, problem)
+
+    def _outcome_reported(self, attempt: Attempt, problem: RaftdError | None) -> None:
+        if problem is not None and attempt.needs_room(problem):
+            self._repeats_s[attempt] = time.monotonic() + attempt.delete_rejected(problem)
+            return
+        if attempt.drop_result(problem):
+            attempt.job.delete(wait=False)  # its `on_finished` callback runs again
+            return
+        if attempt.log_outcome(problem, self._options.log_tracebacks):
+            self._failures.put(attempt)
+        if self._prefetcher is not None:
+            self._prefetcher.job_ended(attempt)
+        self._running.discard(attempt)
+        self._log_slots.release()
+
+    def _repeat_deletes(self, now_s: float) -> None:
+        for attempt, due_s in list(self._repeats_s.items()):
+            if now_s >= due_s:
+                del self._repeats_s[attempt]
+                try:
+                    attempt.report(wait=False)  # the job's `on_finished` callback runs again
+                except RaftdError as problem:
+                    self._outcome_reported(attempt, problem)
+
+    def _replace_stuck_threads(self, now_s: float) -> None:
+        timeout_s = self._options.stop_timeout_s
+        self._deadlines_s = {
+            attempt: self._deadlines_s.get(attempt, now_s + timeout_s)
+            for attempt in list(self._calls)
+            if attempt.stop_reason
+        }
+        for attempt, deadline_s in self._deadlines_s.items():
+            if now_s >= deadline_s and (thread := self._calls.pop(attempt, None)):
+                self._heartbeat.call_ended(attempt)
+                self._threads.remove(thread)
+                description = attempt.describe_stuck(timeout_s)
+                self._abandoned.add(attempt.task or thread, description, thread.is_alive)
+                self._start_thread(attempt)
+
+    def _exit_status(self) -> int:
+        """Log the unfinished jobs that are about to be released, and return the exit status."""
+        for attempt in list(self._running):
+            attempt.warn("released because the worker is stopping")
+        if len(self._signals) > 1:
+            return 128 + self._signals[1]
+        if self._abandoned.is_full and not self._signals:
+            return STUCK_STATUS
+        return 1 if self._running else 0
+
+    def _log_consequences(self) -> None:
+        """Read policies in this thread, because the main thread must not wait for the cluster."""
+        while True:
+            batch = [self._failures.get() for _ in range(max(1, self._failures.qsize()))]
+            run_blocking(self._policies.log_consequences(filter(None, batch)))
+            if batch[-1] is None:
+                return
+
+    def _run_jobs(self, abandoned: Attempt | None) -> None:
+        """Run jobs, after reporting the attempt of the thread that this thread replaces."""
+        try:
+            if abandoned is not None:
+                self._report(abandoned, has_returned=False)
+            while (job := self._next_job()) is not None:
+                if not self._run_job(job):
+                    return
+        except BaseException as error:  # re-raised by `run`: losing a thread is fatal
+            self._events.put(error)
+        else:
+            self._events.put(threading.current_thread())
+
+    def _next_job(self) -> Job | None:
+        if self._abandoned.is_full or not self._recycling.allow_reserve():
+            return None
+        job = self._reserve()
+        if job is not None and self._recycling.check_jobs():
+            self._stop_reserving()
+        return job
+
+    def _run_job(self, job: Job) -> bool:
+        """Run a job. Return False if this thread was replaced in the meantime."""
+        attempt, function = Attempt(job), self._functions[job.tube]
+        self._running.add(attempt)
+        self._heartbeat.call_started(attempt)
+        self._calls[attempt] = threading.current_thread()
+        if self._loop is not None and job.tube in self._async_tubes:
+            asyncio.run_coroutine_threadsafe(attempt.call_bridged(function), self._loop).result()
+        else:
+            attempt.call(function)
+        if self._calls.pop(attempt, None) is None:
+            return False
+        self._heartbeat.call_ended(attempt)
+        self._report(attempt, has_returned=True)
+        return True
+
+    def _report(self, attempt: Attempt, has_returned: bool) -> None:
+        def reported(problem: RaftdError | None) -> None:
+            # The main thread writes the log, because the client's I/O thread must not block.
+            self._events.put((attempt, problem))
+
+        if self._recycling.check_memory():
+            self._stop_reserving()
+        attempt.conclude(self._options.retry_delay_s, has_returned)
+        self._log_slots.acquire()
+        if is_reserved := attempt.job.is_held:
+            attempt.job._reservation.repeats_delete = True
+            attempt.job.on_finished(reported)
+        try:
+            attempt.report(wait=False)
+            if not is_reserved:  # the function has finished the job
+                reported(None)
+        except RaftdError as problem:
+            reported(problem)
+
+
+def _start_daemon(target: Callable[[], object], name: str | None = None) -> threading.Thread:
+    thread = threading.Thread(target=target, name=name, daemon=True)
+    thread.start()
+    return thread

@@ -1,0 +1,175 @@
+"""The list of concerns in `/summary`, on simulated nodes."""
+
+from __future__ import annotations
+
+import gc
+import time
+
+import pytest
+
+from raftd.common.passwords import hash_token
+from raftd.lab.sim.cluster import SimCluster
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import users as g
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.users import Login, Right
+from raftd.web.dashboard.attention_list import MAX_CONCERNS
+from tests.web.pages import Page, newest, open_page, put, run
+
+pytestmark = pytest.mark.usefixtures("ignore_real_time")
+
+OVERVIEW = "/summary?attention=true&limit=8&sort=busy&purpose=jobs"
+JOB = o.NewJob(1, 0, 600_000, b"x")
+ANN, ROOT = (Login("token", "", hash_token(name)) for name in ("ann", "root"))
+
+
+def list_concerns(page: Page, login: Login | None = None) -> list[str]:
+    """Open an overview, and return the subject, name and kinds of symptoms of each concern."""
+    stream = page.open(OVERVIEW, login=login)
+    page.cluster.run(2_200)
+    page.last.stopProducing()
+    return [
+        " ".join([found["subject"], found["name"], *(item["kind"] for item in found["symptoms"])])
+        for found in newest(stream)["attention"]["concerns"]
+    ]
+
+
+def pass_time(cluster: SimCluster, seconds: int) -> None:
+    cluster.scheduler.run(cluster.scheduler.now_us + seconds * 1_000_000)
+
+
+def fill(cluster: SimCluster, **jobs: int) -> None:
+    """Make tubes full with these numbers of jobs."""
+    changes = [PolicyChange(name, Policy(max_jobs=count)) for name, count in jobs.items()]
+    puts = [c.PutMany(0, name, [JOB] * count) for name, count in jobs.items()]
+    run(cluster, c.SetPolicies(0, changes), *puts)
+
+
+def add_users(cluster: SimCluster, readable: str) -> None:
+    changes = [
+        *(g.AddUser(name) for name in ("ann", "root")),
+        *(g.AddToken(name, "t", hash_token(name)) for name in ("ann", "root")),
+        *(g.AddGrant("root", g.Grant(right, g.ALL_TUBES)) for right in Right),
+        g.AddGrant("ann", g.Grant(Right.READ, readable)),
+    ]
+    run(cluster, c.ChangeAccess(0, changes))
+
+
+def test_healthy_cluster_has_no_concerns_even_before_members_reply():
+    cluster, page = open_page()
+    put(cluster, "new")
+    stream = page.open(OVERVIEW)
+    cluster.run(2_200)
+    views = [summary["attention"] for _, _, summary in stream.take_events()]
+    assert views[-1] == {"concerns": [], "more": False}
+    assert all(view in (None, views[-1]) for view in views)
+
+
+def test_worst_concerns_come_first_and_stored_results_are_none():
+    cluster, page = open_page()
+    put(cluster, "waiting", 50)
+    put(cluster, "results;tasks")
+    fill(cluster, small=2, large=9)
+    pass_time(cluster, 30)
+    down = 6 - cluster.leader - page.node.config.node
+    cluster.crash(down)
+    assert list_concerns(page) == [
+        f"node {down} node-down",
+        "tube large full no-workers",
+        "tube small full no-workers",
+        "tube waiting no-workers",
+    ]
+
+
+def test_open_overview_follows_changes():
+    cluster, page = open_page()
+    stream = page.open(OVERVIEW)
+    fill(cluster, t=1)
+    pass_time(cluster, 8)
+    assert len(newest(stream)["attention"]["concerns"]) == 1
+    run(cluster, c.Delete(0, 1))
+    pass_time(cluster, 1)
+    assert newest(stream)["attention"]["concerns"] == []
+
+
+def test_outdated_ranking_is_not_shown_as_health():
+    cluster, page = open_page()
+    assert list_concerns(page) == []
+    fill(cluster, t=1)
+    pass_time(cluster, 20)
+    stream = page.open(OVERVIEW)
+    cluster.run(100)
+    views = [summary["attention"] for _, _, summary in stream.take_events()]
+    assert views[-1] is not None
+    assert all(view is None or view["concerns"] for view in views)
+
+
+def test_user_sees_only_readable_tubes_even_behind_many_others():
+    cluster, page = open_page()
+    fill(cluster, own=1, **{f"other{number}": 2 for number in range(MAX_CONCERNS + 1)})
+    add_users(cluster, "own")
+    cluster.crash(6 - cluster.leader - page.node.config.node)
+    for login, count, more in ((ANN, 1, False), (ROOT, MAX_CONCERNS, True)):
+        stream = page.open(OVERVIEW, login=login)
+        cluster.run(2_200)
+        attention = newest(stream)["attention"]
+        assert (len(attention["concerns"]), attention["more"]) == (count, more)
+    assert list_concerns(page, ANN) == ["tube own full"]
+
+
+def test_schedule_is_a_concern_until_it_puts_a_job_again():
+    cluster, page = open_page(1)
+    plan = o.Plan("hidden", o.NewJob(1, 600_000, 1_000, b"x"), every_ms=10_000, skips_overlap=True)
+    run(cluster, c.ChangeSchedule(0, o.SetSchedule("beat", plan)))
+    add_users(cluster, "own")
+
+    def observe(seconds: int) -> list[str]:
+        for _ in range(seconds // 5):
+            pass_time(cluster, 5)
+            page.attention.observe_schedules()
+        return list_concerns(page, ROOT)
+
+    assert observe(40) == []
+    assert observe(50) == ["schedule beat schedule"]
+    assert list_concerns(page, ANN) == []
+    run(cluster, c.LogIn(0, ROOT), c.Delete(0, 1))
+    assert observe(15) == []
+
+
+@pytest.mark.load
+def test_overview_of_20_000_failing_tubes_does_not_pause_the_node():
+    cluster, page = open_page(1)
+    tubes = [f"tube-{number}" for number in range(20_000)]
+    for start in range(0, len(tubes), 100):
+        names, first = tubes[start : start + 100], page.node.machine.total_jobs + 1
+        ids = [(id, 0) for id in range(first, first + 500)]
+        run(
+            cluster,
+            *(c.PutMany(0, name, [JOB] * 5) for name in names),
+            *(c.ReserveJob(0, id) for id, _ in ids),
+            *(c.Perform(0, o.Fail(ids[at : at + 100], error="E")) for at in range(0, 500, 100)),
+        )
+    add_users(cluster, tubes[-1])
+    page.sample()
+    gc.collect()
+    gc.freeze()  # as a node does with its long-lived objects
+    longest_s = []
+    try:
+        for login in (ROOT, ANN) * 3:
+            stream, steps_s, scheduler = page.open(OVERVIEW, login=login), [], cluster.scheduler
+            page.attention._next_scan_s = 0
+            end_us, has_run = scheduler.now_us + 2_500_000, True
+            while has_run:
+                began_s = time.thread_time()
+                has_run = scheduler.step(end_us)
+                steps_s.append(time.thread_time() - began_s)
+            page.last.stopProducing()
+            concerns = newest(stream)["attention"]["concerns"]
+            assert len(concerns) == (MAX_CONCERNS if login is ROOT else 1)
+            longest_s.append(max(steps_s))
+            print(f"longest step {max(steps_s) * 1000:.1f} ms of {sum(steps_s) * 1000:.0f} ms")
+    finally:
+        gc.unfreeze()
+    # Other processes can inflate a measurement, but not the best of three.
+    assert max(min(longest_s[0::2]), min(longest_s[1::2])) < 0.020
