@@ -61,6 +61,7 @@ USED = [
         ),
     ),
     ("raftd.celery.backend", "celery.result:AsyncResult", ("_cache", "_maybe_set_cache")),
+    ("raftd.celery.read_ahead", "celery.result:AsyncResult", ("_cache",)),
     ("raftd.celery.pools", "celery.concurrency.asynpool:AsynPool", ("_cache",)),
     ("raftd.celery.pools", "billiard.pool:ApplyResult", ("_write_to",)),
     ("raftd.dramatiq", "dramatiq.results:ResultBackend", ("_store",)),

@@ -14,4 +14,5 @@ Read the files in this order:
 5. `endings.py`: finds the results that never arrive if a job is dead, cancelled or expired.
 6. `scheduled.py`: lists the delayed tasks for `inspect scheduled`.
 7. `reports.py`: reports the outcome of each task to the cluster.
+8. `read_ahead.py`: reads the states of a group's members in batches.
 """

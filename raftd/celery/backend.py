@@ -17,11 +17,13 @@ from celery.result import GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from kombu.utils.functional import LRUCache
 
-from raftd.celery import endings, signals  # noqa: F401 - `signals` marks follow-up puts
-from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, finish_member
+from raftd.celery import endings, read_ahead, signals  # noqa: F401 - `signals` marks follow-up puts
+from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, FinishedMember
 from raftd.client import Client, RaftdError, Refused, ResultGone
+from raftd.client.brokers.batches import Steps, run_steps
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, persist
+from raftd.client.brokers.pipeline import close_pipeline, open_pipeline
 from raftd.client.brokers.result_links import Ending, ResultLinks, is_connected_to
 from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.support import celery_worker_created, check_ttl, shared_client
@@ -86,6 +88,7 @@ class RaftdBackend(KeyValueStoreBackend):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._lazy_headers = LRUCache(_MAX_LAZY_HEADERS)  # by group id
+        read_ahead.extend_groups(self.app.GroupResult)
         transport_options = self.app.conf.get("result_backend_transport_options") or {}
         self._namespace = transport_options.get("namespace", DEFAULT_NAMESPACE)
         if not (isinstance(self._namespace, str) and _NAMESPACE.fullmatch(self._namespace)):
@@ -152,6 +155,23 @@ class RaftdBackend(KeyValueStoreBackend):
 
     # -- values -------------------------------------------------------------------------------
 
+    def mark_as_done(
+        self,
+        task_id: str,
+        result: Any,
+        request: Any = None,
+        store_result: bool = True,
+        state: str = states.SUCCESS,
+    ) -> None:
+        """Store a result. The outcome of a chord's member shares the commit of a first state."""
+        is_member = request and request.chord and request.group and request.id
+        if not (is_member and store_result) or request.ignore_result:
+            super().mark_as_done(task_id, result, request, store_result, state)
+            return
+        member = FinishedMember(self, self._chord(request.group), request, state, result)
+        self.store_result(task_id, result, state, request=request, member=member)
+        self.on_chord_part_return(request, state, result, member=member)
+
     def _store_result(
         self,
         task_id: str,
@@ -159,6 +179,7 @@ class RaftdBackend(KeyValueStoreBackend):
         state: str,
         traceback: str | None = None,
         request: Any = None,
+        member: FinishedMember | None = None,
         **options: Any,
     ) -> Any:
         """Store a task's first state, if it is a success, without reading the previous state."""
@@ -167,10 +188,17 @@ class RaftdBackend(KeyValueStoreBackend):
         meta = self._get_result_meta(result, state, traceback, request)
         value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
         values, key = self._values, self._to_key(task_id)
-        if not self._persist(partial(values.add, key, value, self.expires or None)):
+
+        def storing() -> Steps[bool]:
+            is_new = yield from values.adding(key, value, self.expires or None)
+            # An earlier try can have stored the value without waking its readers.
+            yield from values.announcing(key)
+            return is_new
+
+        procedures = [storing] if member is None else [storing, member.recording]
+        results = self._persist(lambda: run_steps(self._client, *(each() for each in procedures)))
+        if not results[0]:
             super()._store_result(task_id, result, state, traceback, request, **options)
-        # An earlier try can have stored the value without waking its readers.
-        self._persist(partial(values.announce, key))
         return result
 
     def get(self, key: bytes) -> bytes | None:
@@ -215,8 +243,15 @@ class RaftdBackend(KeyValueStoreBackend):
         if not is_connected_to(client, self.url):
             return
         links = ResultLinks(client, self._namespace)
-        for key in keys:
-            links.set(key, job.id, job.run_at.timestamp() - time() if job.run_at else 0)
+
+        def job_stored(job_id: int) -> None:
+            for key in keys:
+                links.set(key, job_id, job.run_at.timestamp() - time() if job.run_at else 0)
+
+        if job.id is None:
+            job.on_stored = job_stored
+        else:
+            job_stored(job.id)
         if group_id is not None and (header := self._lazy_headers.get(group_id)) is not None:
             header.keys += keys[1:] or keys
             if header.size is not None:
@@ -224,25 +259,44 @@ class RaftdBackend(KeyValueStoreBackend):
                 if len(header.keys) >= header.size:
                     del self._lazy_headers[group_id]
 
+    def _to_meta(self, value: bytes | None) -> Meta:
+        return self.decode_result(value) if value else {"status": states.PENDING, "result": None}
+
     def _get_task_meta_for(self, task_id: str) -> Meta:
         def read() -> Meta:
             try:
-                value = self._values.get(self._to_key(task_id), raise_if_evicted=True)
+                return self._to_meta(self._values.get(self._to_key(task_id), raise_if_evicted=True))
             except ResultGone as error:
                 return {"status": EVICTED, "result": error}
-            return (
-                self.decode_result(value) if value else {"status": states.PENDING, "result": None}
-            )
 
         return self._persist(read)
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> Meta:
-        meta = super().get_task_meta(task_id, cache)
-        # While it reports a failure, Celery skips the members of a chord that have already failed.
-        if meta["status"] in self.READY_STATES or isinstance(current_attempt.get(), _WorkerAttempt):
+        if (meta := read_ahead.take_state(task_id)) is not None:
             return meta
-        ending = self._persist(partial(self._values.find_ending, self._to_key(task_id)))
-        return meta if ending is None else endings.to_meta(task_id, ending)
+        return self._add_endings({task_id: super().get_task_meta(task_id, cache)})[task_id]
+
+    def read_states(self, task_ids: list[str]) -> dict[str, Meta]:
+        """Return the states of tasks by id, or no states if a result was evicted."""
+
+        def read() -> dict[str, Meta]:
+            try:
+                values = self._values.get_many(map(self._to_key, task_ids), raise_if_evicted=True)
+            except ResultGone:
+                return {}
+            return dict(zip(task_ids, map(self._to_meta, values), strict=True))
+
+        return self._add_endings(self._persist(read))
+
+    def _add_endings(self, metas: dict[str, Meta]) -> dict[str, Meta]:
+        """Return the states by task id, corrected for jobs that have ended without a result."""
+        unfinished = (id for id, meta in metas.items() if meta["status"] not in self.READY_STATES)
+        ids = {self._to_key(id): id for id in unfinished}
+        # While it reports a failure, Celery skips the members of a chord that have already failed.
+        if not ids or isinstance(current_attempt.get(), _WorkerAttempt):
+            return metas
+        found = self._persist(partial(self._values.links.find_endings, self._client, list(ids)))
+        return metas | {ids[key]: endings.to_meta(ids[key], end) for key, end in found.items()}
 
     # -- waiting ------------------------------------------------------------------------------
 
@@ -339,12 +393,16 @@ class RaftdBackend(KeyValueStoreBackend):
         if type(results) not in (list, tuple):
             self._lazy_headers[group_id] = endings.LazyHeader()
             return
-        links.set(key, [self._to_key(member.id) for member in endings.flatten(results)])
+        member_ids = [member.id for member in endings.flatten(results)]
+        links.set(key, [self._to_key(id) for id in member_ids])
         if any(isinstance(result, GroupResult) for result in results):
             header = self.encode(self.app.GroupResult(group_id, results).as_tuple())
             self._persist(partial(self._chord(group_id).set_header, ensure_bytes(header)))
+        open_pipeline(group_id, member_ids)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        """Store the size of a header. Celery calls this just before it sends the last member."""
+        close_pipeline(group_id)
         self._persist(partial(self._chord(group_id).set_size, chord_size))
         if (header := self._lazy_headers.get(group_id)) is not None:
             header.size = chord_size
@@ -352,8 +410,16 @@ class RaftdBackend(KeyValueStoreBackend):
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._persist(partial(self._chord(chord_id).extend, result.id))
 
-    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
+    def on_chord_part_return(
+        self,
+        request: Any,
+        state: str,
+        result: Any,
+        member: FinishedMember | None = None,
+        **options: Any,
+    ) -> None:
         if not request.group or not request.id:
             return
-        if finish_member(self, self._chord(request.group), request, state, result):
+        member = member or FinishedMember(self, self._chord(request.group), request, state, result)
+        if member.finish():
             self._values.links.remove(self._to_header_key(request.group))

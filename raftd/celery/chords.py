@@ -23,6 +23,7 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import ensure_bytes
 
 from raftd.client import Client
+from raftd.client.brokers.batches import Steps, run_steps
 from raftd.client.brokers.follow_ups import persist
 from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.store_names import to_nested_name
@@ -81,13 +82,20 @@ class ChordState:
     def get_header(self) -> bytes | None:
         return self._values.get(self._header_key)
 
-    def finish(self, member: str, outcome: bytes, is_success: bool) -> ChordCompletion | None:
-        """Record the outcome of a member. Return None unless it must send the callback."""
-        if not self._members.add(member, outcome, self._ttl_s, is_pinned=True) and is_success:
-            # An earlier attempt may have failed.
+    def recording(self, member: str, outcome: bytes, is_success: bool) -> Steps[bool]:
+        """Record the outcome of a member. Return whether the member must call `complete`."""
+        is_new = yield from self._members.adding(member, outcome, self._ttl_s, is_pinned=True)
+        if not is_new and is_success:  # an earlier attempt may have failed
             self._members.set(member, outcome, self._ttl_s, is_pinned=True)
+        keys = self._size_key, self._claim_key
+        count, (size, claim) = yield from self._members.counting(self._values, *keys)
+        return claim is not None or (size is not None and count >= int(size))
+
+    def complete(self, member: str) -> ChordCompletion | None:
+        """Claim the chord if it is complete. Return None unless `member` must send the callback."""
         # Count first: a member extends the chord before it finishes.
-        count, size = self._members.count_and_get(self._values, self._size_key)
+        counting = self._members.counting(self._values, self._size_key)
+        ((count, (size,)),) = run_steps(self.client, counting)
         if size is not None and count >= int(size) and count >= int(size) + self._added.count():
             own_claim = f"{self._members.create_idempotency_key()} {member}".encode()
             self._values.add(self._claim_key, own_claim, self._ttl_s, is_pinned=True)
@@ -117,19 +125,41 @@ class ChordState:
         self._added.clear()
 
 
-def finish_member(
-    backend: Backend, chord: ChordState, request: Any, state: str, result: Any
-) -> bool:
-    """Record a member's outcome, and send the callback if it is the last.
+class FinishedMember:
+    """A task of a chord's header that has ended with `state` and `result`."""
 
-    Return whether this has ended the chord.
-    """
-    own = [request.group_index, request.id, state, backend.encode_result(result, state)]
-    member = f"{request.id} {request.group_index}"  # a header can repeat a frozen signature
-    outcome, is_success = ensure_bytes(backend.encode(own)), state == states.SUCCESS
-    completion = persist(chord.client, partial(chord.finish, member, outcome, is_success))
-    if completion is None:
-        return False
+    def __init__(
+        self, backend: Backend, chord: ChordState, request: Any, state: str, result: Any
+    ) -> None:
+        self._backend, self._chord, self._request = backend, chord, request
+        # A header can repeat a frozen signature.
+        self._name = f"{request.id} {request.group_index}"
+        own = [request.group_index, request.id, state, backend.encode_result(result, state)]
+        self._outcome = ensure_bytes(backend.encode(own))
+        self._is_success = state == states.SUCCESS
+        self._may_be_last: bool | None = None  # None until the outcome is recorded
+
+    def recording(self) -> Steps[None]:
+        """Record the outcome. These steps can share their round trips with those of the result."""
+        steps = self._chord.recording(self._name, self._outcome, self._is_success)
+        self._may_be_last = yield from steps
+
+    def finish(self) -> bool:
+        """Record the outcome if necessary, and send the callback if this member is the last.
+
+        Return whether this has ended the chord.
+        """
+        chord = self._chord
+        if self._may_be_last is None:
+            persist(chord.client, lambda: run_steps(chord.client, self.recording()))
+        if not self._may_be_last:
+            return False
+        completion = persist(chord.client, partial(chord.complete, self._name))
+        return completion is not None and _end(self._backend, chord, self._request, completion)
+
+
+def _end(backend: Backend, chord: ChordState, request: Any, completion: ChordCompletion) -> bool:
+    """Send the callback, or fail the chord. Return whether the chord has ended."""
     callback = maybe_signature(request.chord, app=backend.app)
     header, outcomes = persist(chord.client, chord.get_header), completion.outcomes
     try:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime
 from functools import partial
 from hashlib import blake2b
 from queue import Empty
@@ -30,6 +29,7 @@ from raftd.client import (
 )
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import current_attempt, persist, publish
+from raftd.client.brokers.pipeline import SentJob, find_pipeline
 from raftd.client.brokers.reports import STARTED, AttemptReport, delete_reported
 from raftd.client.brokers.store_names import to_key_prefix
 from raftd.client.brokers.support import (
@@ -69,13 +69,6 @@ class Lifetime(NamedTuple):
     expires_s: float | None = None
     #: The session that declared the queue. A temporary queue may not outlive it.
     session: int = 0
-
-
-class SentJob(NamedTuple):
-    """The job of a published message, and the time at which it is due."""
-
-    id: int
-    run_at: datetime | None
 
 
 class QoS(virtual.QoS):
@@ -183,19 +176,23 @@ class Channel(virtual.Channel):
         tubes = sorted({to_tube(queue or "") for queue in queues})
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
         job_options = find_job_options(message, level, self.reverse_priority)
-        for start in range(0, len(tubes), step):
-            id = publish(
-                client,
-                tubes[start],
-                body,
-                copy_to=tubes[start + 1 : start + step],
-                only_existing=bool(exchange) or is_rpc_result(message, routing_key),
-                key=prefix + blake2b(f"{key} {tubes[start]}".encode(), digest_size=16).hexdigest(),
-                **job_options,
+        job_options["only_existing"] = bool(exchange) or is_rpc_result(message, routing_key)
+
+        def to_key(tube: str) -> str:
+            return prefix + blake2b(f"{key} {tube}".encode(), digest_size=16).hexdigest()
+
+        pipeline, headers = find_pipeline(), message["headers"]
+        if len(tubes) == 1 and pipeline is not None and pipeline.expects(headers):
+            self.last_put = pipeline.publish(
+                client, headers["id"], tubes[0], body, key=to_key(tubes[0]), **job_options
             )
+            return
+        for start in range(0, len(tubes), step):
+            tube, *copy_to = tubes[start : start + step]
+            id = publish(client, tube, body, copy_to=copy_to, key=to_key(tube), **job_options)
             if id is not None and len(tubes) == 1:
                 self.last_put = SentJob(id, job_options["run_at"])
-                if message["headers"].get("retries") and (attempt := current_attempt.get()):
+                if headers.get("retries") and (attempt := current_attempt.get()):
                     attempt.retry_id = id
 
     # -- consume ------------------------------------------------------------------------------

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 from functools import partial
+from itertools import repeat
 from unittest.mock import Mock, patch
 from uuid import uuid4
 
@@ -14,11 +16,14 @@ celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raf
 from celery.app.task import Context  # noqa: E402
 
 from raftd.celery.chords import ChordState  # noqa: E402
-from raftd.client import Client, Refused, ResultGone  # noqa: E402
-from raftd.client.brokers import result_store  # noqa: E402
+from raftd.client import Client, Refused, ResultGone, TubeFull, Unreachable  # noqa: E402
+from raftd.client.brokers import batches, result_store  # noqa: E402
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt  # noqa: E402
+from raftd.client.brokers.pipeline import find_pipeline, open_pipeline  # noqa: E402
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
 from raftd.client.core.core import Core  # noqa: E402
+from raftd.schema import replies as r  # noqa: E402
+from raftd.schema.operations import Put  # noqa: E402
 from raftd.testing.local_cluster import LocalCluster, wait_for  # noqa: E402
 from tests.client.harness import record_puts, reject_operations, url  # noqa: E402
 from tests.frameworks.harness import evict_values  # noqa: E402
@@ -64,16 +69,99 @@ def finish(app, *requests):
         app.backend.mark_as_done(request.id, request.args[0], request)
 
 
-def test_result_and_chord_member_need_few_round_trips(app):
+def count_waits(action):
+    """Return how often `action` waits for a call or a list of calls."""
+    with (
+        patch.object(Client, "_call", autospec=True, side_effect=Client._call) as single,
+        patch.object(batches, "call_all", side_effect=batches.call_all) as batch,
+    ):
+        action()
+    return single.call_count + batch.call_count
+
+
+def test_result_and_chord_member_need_two_round_trips(app):
     _, (first, second, _) = start_chord(app, 3)
     second.chord = None
-    for request, expected in [(first, 4), (second, 2)]:
-        with (
-            patch.object(Client, "_call", autospec=True, side_effect=Client._call) as single,
-            patch.object(result_store, "call_all", side_effect=result_store.call_all) as batch,
-        ):
-            finish(app, request)
-        assert single.call_count + batch.call_count == expected
+    assert [count_waits(partial(finish, app, request)) for request in (first, second)] == [2, 2]
+
+
+def test_members_of_a_header_do_not_wait_for_each_other(app, raftd):
+    def send(size):
+        celery.chord([app.signature("member")] * size, app.signature("callback"), app=app).delay()
+
+    send(1)  # declares the queue
+    assert count_waits(partial(send, 150)) == count_waits(partial(send, 2))
+    take_requests(app)
+    _, requests = start_chord(app, 150)
+    assert [request.args for request in requests] == [[number] for number in range(150)]
+    links = [f"link celery-task-meta-{request.id}" for request in requests]
+    assert all(raftd.peek(tube="results;celery", unique=link) for link in links)
+
+
+def reject_member(monkeypatch, app, number, replies):
+    """Answer the puts of the task with the argument `number` with `replies`."""
+
+    def find_reply(operation):
+        if not isinstance(operation, Put) or operation.tube != app.conf.task_default_queue:
+            return None
+        text = json.loads(operation.jobs[0].body)["headers"]["argsrepr"]
+        return next(replies, None) if text.strip("[](,)") == str(number) else None
+
+    reject_operations(monkeypatch, find_reply)
+
+
+@pytest.mark.parametrize("number", [0, 70, 98, 99])
+def test_rejected_member_fails_the_sending_of_its_chord(app, monkeypatch, number):
+    reject_member(monkeypatch, app, number, repeat(r.TubeFull()))
+    with pytest.raises(TubeFull):
+        start_chord(app, 100)
+    monkeypatch.undo()
+    sent = [request.args[0] for request in take_requests(app)]
+    assert sent[:number] == list(range(number))
+    assert 99 not in sent
+    _, requests = start_chord(app, 3)
+    assert [request.args for request in requests] == [[0], [1], [2]]
+
+
+@pytest.mark.parametrize("failures", [1, 2], ids=["by the pipeline", "by kombu"])
+def test_member_without_a_reply_is_put_again(app, monkeypatch, failures):
+    errors = repeat(Unreachable("no node"), failures)
+    reject_member(monkeypatch, app, 0, errors)
+    _, requests = start_chord(app, 5)
+    assert not list(errors)
+    assert sorted(request.args[0] for request in requests) == [0, 1, 2, 3, 4]
+
+
+def test_nested_chord_does_not_hide_a_rejected_member(app, monkeypatch):
+    reject_member(monkeypatch, app, 0, repeat(r.TubeFull()))
+    members = [app.signature("member", [number]) for number in range(4)]
+    inner = celery.chord(members[1:3], app.signature("inner"), app=app)
+    with pytest.raises(TubeFull):
+        celery.chord([members[0], inner, members[3]], app.signature("outer"), app=app).delay()
+
+
+def test_later_task_does_not_use_the_pipeline_of_a_failed_sender():
+    for is_opened in (True, False):
+        previous = current_attempt.set(TaskAttempt())
+        if is_opened:
+            open_pipeline("group", ["member"])
+        assert (find_pipeline() is not None) == is_opened
+        current_attempt.reset(previous)
+
+
+def test_members_of_a_group_are_checked_together(app, raftd):
+    members = [app.signature("member", [number]) for number in range(100)]
+    result = celery.chord(members, app.signature("callback"), app=app).delay()
+    assert count_waits(result.parent.maybe_throw) == 3
+    raftd.cancel(raftd.peek_next(app.conf.task_default_queue, "ready").id)
+    with pytest.raises(celery.exceptions.TaskRevokedError):
+        result.parent.maybe_throw()
+
+
+def test_slow_check_is_followed_by_a_longer_pause(monkeypatch):
+    monkeypatch.setattr(result_store, "monotonic", lambda: 100)
+    planned = [result_store._plan_check(began_s, 0.5) for began_s in (100, 99.75, 70)]
+    assert planned == [100.5, 101, 105]
 
 
 def refuse_wait(core, job, now_s, until_s, deadline_s, done):
@@ -87,7 +175,7 @@ def test_success_wakes_readers_that_an_earlier_try_has_left_waiting(app, raftd):
         app.AsyncResult(id).get(timeout=0.2)
     assert raftd.peek(**signal)
     with (
-        patch.object(result_store.ResultStore, "announce", side_effect=Killed),
+        patch.object(result_store.ResultStore, "announcing", side_effect=Killed),
         pytest.raises(Killed),
     ):
         app.backend.mark_as_done(id, 1)
@@ -252,8 +340,8 @@ def test_only_values_of_unfinished_work_are_pinned(app, monkeypatch):
         (f"celery-task-meta-{member.id}", True),
         ("extra", True),
         (f"celery-task-meta-{member.id}", False),  # finds the earlier state
-        (f"celery-task-meta-{member.id}", False),
         ("0", True),
+        (f"celery-task-meta-{member.id}", False),
         ("celery-task-meta-extra", False),
         ("0", True),
         ("claim", True),

@@ -3,19 +3,49 @@
 from __future__ import annotations
 
 import queue
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from functools import partial
+from itertools import islice
 from math import inf
 from threading import TIMEOUT_MAX
 from time import monotonic
 from typing import Any
 
-from raftd.client.calls.base import AwaitedJob, Call
+from raftd.client.calls.base import AwaitedJob, Call, T
 from raftd.client.drivers.thread import ThreadDriver
 from raftd.client.errors import CONNECTION_ERRORS, RaftdError, TimedOut
 
 #: Number of calls that are sent at a time. Other threads share the client's limit on requests.
 BATCH_SIZE = 64
+
+#: A procedure that yields lists of calls, and receives the result or the rejection of each.
+Steps = Generator[list[Call[Any]], Any, T]
+
+
+def require(*calls: Call[Any]) -> Steps[list[Any]]:
+    """Return the results of calls, or raise the first rejection."""
+    results: list[Any] = yield list(calls)
+    for result in results:
+        if isinstance(result, RaftdError):
+            raise result
+    return results
+
+
+def run_steps(client: ThreadDriver, *procedures: Steps[Any], until_s: float = inf) -> list[Any]:
+    """Run procedures side by side, one step of each per round trip, and return their results."""
+    results: list[Any] = [None] * len(procedures)
+    inputs: dict[int, list[Any] | None] = dict.fromkeys(range(len(procedures)))
+    while inputs:
+        steps = {}
+        for index, value in inputs.items():
+            try:
+                steps[index] = procedures[index].send(value)
+            except StopIteration as end:
+                results[index] = end.value
+        calls = [call for step in steps.values() for call in step]
+        received = iter(call_all(client, calls, until_s) if calls else ())
+        inputs = {index: list(islice(received, len(step))) for index, step in steps.items()}
+    return results
 
 
 def call_all(client: ThreadDriver, calls: Sequence[Call[Any]], until_s: float = inf) -> list[Any]:

@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftd.client.brokers.batches import call_all, to_rejection
+from raftd.client.brokers.batches import Steps, run_steps, to_rejection
 from raftd.client.brokers.follow_ups import mark_broker_puts
 from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
 from raftd.client.calls import jobs as job_calls
@@ -103,12 +103,7 @@ class ResultLinks:
         self, client: Client, keys: Sequence[str], until_s: float = inf
     ) -> dict[str, Ending]:
         """Return the endings of the keys whose jobs have ended without running to completion."""
-        steps, results = self._search(keys, frozenset()), None
-        try:
-            while True:
-                results = call_all(client, steps.send(results), until_s)
-        except StopIteration as end:
-            return dict(end.value)
+        return dict(run_steps(client, self._search(keys, frozenset()), until_s=until_s)[0])
 
     async def find_ending_async(self, client: AsyncClient, key: str) -> Ending | None:
         """Return the ending of one key. See `find_endings`."""
@@ -122,10 +117,8 @@ class ResultLinks:
     def _read(self, key: str) -> Call[Any]:
         return job_calls.read_unique(self._tube, to_unique(key, "link"), _decode)
 
-    def _search(
-        self, keys: Sequence[str], visited: frozenset[str]
-    ) -> Generator[list[Call[Any]], Any, dict[str, Ending]]:
-        """Yield lists of calls, receive their results, and return the endings by key."""
+    def _search(self, keys: Sequence[str], visited: frozenset[str]) -> Steps[dict[str, Ending]]:
+        """Return the endings by key."""
         links = dict(zip(keys, (yield [self._read(key) for key in keys]), strict=True))
         ids = {key: link for key, link in links.items() if isinstance(link, int)}
         outcomes = yield [job_calls.wait(id, 0) for id in ids.values()]

@@ -32,7 +32,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from raftd.client.brokers.batches import BATCH_SIZE, call_all
+from raftd.client.brokers.batches import BATCH_SIZE, Steps, require, run_steps
 from raftd.client.brokers.result_links import Ending, ResultLinks
 from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
 from raftd.client.calls import jobs as job_calls
@@ -40,7 +40,7 @@ from raftd.client.calls import puts as put_calls
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.base import Call
 from raftd.client.core.pending_requests import ignore
-from raftd.client.errors import CONNECTION_ERRORS, NotFound, RaftdError, ResultGone, TimedOut
+from raftd.client.errors import CONNECTION_ERRORS, NotFound, ResultGone, TimedOut
 from raftd.client.results import JobInfo, UniquePutResult
 from raftd.schema.search import Search
 from raftd.wire.client import JobFound, Waited
@@ -58,12 +58,21 @@ _MIN_SIGNAL_INTERVAL_S = 0.1
 _FIRST_SEARCH_S, _MAX_SEARCH_S = 0.05, 2.0
 #: Maximum number of links that a waiting reader follows at a time.
 _SEARCHED_KEYS = 500
+#: A periodic check can read each member of a large chord, which would keep the cluster busy. The
+#: pause after a check is therefore a multiple of its duration, up to a limit for outages.
+_PAUSE_FACTOR, _MAX_PAUSE_S = 4, 5.0
 
 IsFinal = Callable[[bytes], bool]
 
 
 def _any_value(value: bytes) -> bool:
     return True
+
+
+def _plan_check(began_s: float, interval_s: float) -> float:
+    """Return the time of the next periodic check, after one that began at `began_s`."""
+    now_s = monotonic()
+    return now_s + max(interval_s, min(_PAUSE_FACTOR * (now_s - began_s), _MAX_PAUSE_S))
 
 
 def _signal(key: str) -> str:
@@ -121,15 +130,23 @@ class ResultStore:
 
     def add(self, key: str, value: bytes, ttl: float | None, *, is_pinned: bool = False) -> bool:
         """Store a value unless the key has one, and return whether it did. No reader is woken."""
-        call = _put(self._tube, to_unique(key), value, ttl, is_pinned=is_pinned)
-        return self._client._call(call).is_new
+        return bool(run_steps(self._client, self.adding(key, value, ttl, is_pinned=is_pinned))[0])
 
-    def announce(self, key: str) -> None:
+    def adding(
+        self, key: str, value: bytes, ttl: float | None, *, is_pinned: bool = False
+    ) -> Steps[bool]:
+        """Return the steps of `add`."""
+        call = _put(self._tube, to_unique(key), value, ttl, is_pinned=is_pinned)
+        (put,) = yield from require(call)
+        return bool(put.is_new)
+
+    def announcing(self, key: str) -> Steps[None]:
         """Wake the readers of a final value that `add` has stored, and remove its link."""
         uniques = _signal(key), to_unique(key, "link")
-        signal, link = self._call_all([job_calls.peek_unique(self._tube, u) for u in uniques])
+        signal, link = yield from require(*(job_calls.peek_unique(self._tube, u) for u in uniques))
         if signal is not None:
-            self._client.delete_many([job.id for job in (signal, link) if job is not None])
+            ids = [job.id for job in (signal, link) if job is not None]
+            yield from require(*job_calls.delete_many(ids))
         elif link is not None:
             with self._client._lock:
                 self._client._start_call(job_calls.delete_many([link.id])[0], ignore)
@@ -141,11 +158,7 @@ class ResultStore:
         return self._call_all([_read(self._tube, key, raise_if_evicted) for key in keys])
 
     def _call_all(self, calls: list[Call[Any]]) -> list[Any]:
-        results = call_all(self._client, calls)
-        for result in results:
-            if isinstance(result, RaftdError):
-                raise result
-        return results
+        return list(run_steps(self._client, require(*calls))[0])
 
     def delete(self, key: str) -> None:
         self._remove(to_unique(key))
@@ -169,12 +182,11 @@ class ResultStore:
         stats = self._client.stats(self._tube)
         return 0 if stats is None else stats.delayed
 
-    def count_and_get(self, other: ResultStore, key: str) -> tuple[int, bytes | None]:
-        """Return `count()` and `other.get(key)` in one round trip."""
-        stats, value = self._call_all(
-            [tube_calls.stats(self._tube), _read(other._tube, key, False)]
-        )
-        return 0 if stats is None else stats.delayed, value
+    def counting(self, other: ResultStore, *keys: str) -> Steps[tuple[int, list[bytes | None]]]:
+        """Return `count()` and the values of `keys` in the store `other`, in one step."""
+        reads = [_read(other._tube, key, False) for key in keys]
+        stats, *values = yield from require(tube_calls.stats(self._tube), *reads)
+        return 0 if stats is None else stats.delayed, values
 
     def values(self, count: int) -> list[bytes]:
         """Return the oldest `count` values of a store that has no waiting readers."""
@@ -220,9 +232,10 @@ class ResultStore:
             # Values that are already final are returned even after the timeout.
             while watch.values and not (watch.is_waiting and monotonic() >= until_s):
                 if monotonic() >= interval_s:
+                    began_s = monotonic()
                     if on_interval is not None:
-                        on_interval()  # can take longer than the interval
-                    interval_s = monotonic() + interval
+                        on_interval()
+                    interval_s = _plan_check(began_s, interval)
                 try:
                     yield from watch.step(min(until_s, interval_s))
                 except CONNECTION_ERRORS:
@@ -327,12 +340,12 @@ class _Watch:
 
     def _search(self) -> list[tuple[str, bytes | Ending]]:
         """Follow the links of the keys that have waited longest for this."""
-        keys = list(islice(self.values, _SEARCHED_KEYS))
+        keys, began_s = list(islice(self.values, _SEARCHED_KEYS)), monotonic()
         endings: dict[str, Ending] = {}
         with suppress(*CONNECTION_ERRORS):
             endings = self._store.links.find_endings(self._client, keys, self._until_s)
         self._search_interval_s = min(2 * self._search_interval_s, _MAX_SEARCH_S)
-        self._search_s = monotonic() + self._search_interval_s
+        self._search_s = _plan_check(began_s, self._search_interval_s)
         for key in keys:
             value = self.values.pop(key)
             if key in endings:
