@@ -11,7 +11,13 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.session import ClientSession
 from raftd.jobs.model.session import ConnectionSession as JobSession
 from raftd.jobs.snapshot.read import Loader
+from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import mutant
+
+_FREQUENT_SNAPSHOTS = {
+    "snapshot_log_bytes": 500,
+    "limits": {"segment_bytes": 1_000, "snapshot_min_bytes": 0},
+}
 
 
 @mutant("watch lists missing from the snapshot", Loader, "_load_session_piece")
@@ -25,7 +31,15 @@ def _watch_lists_missing_from_the_snapshot(original: Any) -> Any:
     return load_session
 
 
-@mutant("closing sessions missing from the snapshot", Loader, "_add_closing_session", seed=20)
+@mutant(
+    "closing sessions missing from the snapshot",
+    Loader,
+    "_add_closing_session",
+    focus=Focus(
+        {"client watch": 300, "client disconnect": 30, "kill": 8},
+        {"budget": 2, "tubes": 12, "clients": 6, **_FREQUENT_SNAPSHOTS},
+    ),
+)
 def _closing_sessions_missing_from_the_snapshot(original: Any) -> Any:
     def closing_session(self: Loader, *args: Any) -> Any:
         session = original(self, *args)
@@ -35,7 +49,15 @@ def _closing_sessions_missing_from_the_snapshot(original: Any) -> Any:
     return closing_session
 
 
-@mutant("deadline warnings not restored from the snapshot", Loader, "_load_watching", seed=1135)
+@mutant(
+    "deadline warnings not restored from the snapshot",
+    Loader,
+    "_load_watching",
+    focus=Focus(
+        {"client put": 40, "client reserve": 100, "client reserve without timeout": 40, "kill": 6},
+        _FREQUENT_SNAPSHOTS,
+    ),
+)
 def _deadline_warnings_not_restored_from_the_snapshot(original: Any) -> Any:
     return lambda self, session, piece: original(
         self, session, msgspec.structs.replace(piece, deadline_soon_ms=0)
