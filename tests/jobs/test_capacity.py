@@ -385,4 +385,6 @@ def test_a_celery_result_of_160_bytes_takes_at_most_700_bytes():
         queue.do(c.Perform(1, value(key, bytes(160))), later=1)
     used_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert used_bytes <= estimate_bytes(queue.machine) - before_bytes <= 700 * total
+    assert used_bytes <= 700 * total
+    # The estimate also covers the larger job table of a state that was loaded from a snapshot.
+    assert used_bytes <= estimate_bytes(queue.machine) - before_bytes <= 750 * total

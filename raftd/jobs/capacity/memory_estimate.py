@@ -2,8 +2,8 @@
 
 The resident size of the process is unsuitable for a limit, because it does not fall when jobs are
 deleted. The estimate is an upper bound for a state that was loaded from a snapshot, in which no
-objects are shared. The audit log and the outcomes of removed jobs have bounds of their own, and
-do not count toward the limit.
+objects are shared, except for about 15 KB that an empty state needs too. The audit log and the
+outcomes of removed jobs have bounds of their own, and do not count toward the limit.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.allowances import Usage
 from raftd.jobs.state import Queue
+from raftd.schema.levels import VERSION_0_4_LEVEL
 
 
 def measure(queue: Queue, usage: Usage | None = None) -> Usage:
@@ -37,6 +38,11 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         stored_bytes += count * (sizes.VALUE - sizes.JOB) + values.key_bytes
         stored_bytes -= values.evictable_bytes
         other_bytes += (counts.delayed - count) * sizes.TIMER
+    if queue.level >= VERSION_0_4_LEVEL:
+        other_bytes += (counts.delayed - queue.values.expiring.count) * sizes.DELAYED
+        other_bytes += queue.activities * sizes.ACTIVITY_MARGIN + counts.buried * sizes.BURIED
+        other_bytes += len(queue.tracking.cancelled) * sizes.CANCELLED
+        other_bytes += min(len(queue.tubes), queue.workflows.group_count) * sizes.TUBE_GROUPS_MARGIN
     side_tables, workflows = queue.side_tables.totals, queue.workflows
     if side_tables.size_bytes:
         other_bytes += side_tables.size_bytes - side_tables.put_bytes

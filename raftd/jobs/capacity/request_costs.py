@@ -52,7 +52,8 @@ class Cost(Struct, gc=False):
             self.memory_bytes += len(large) * sizes.LARGE_BODY - sum(large)
             self.disk_bytes += sum(large)
         if delay_ms:
-            self.memory_bytes += count * (sizes.ACTIVITY + sizes.TIMER)
+            self.memory_bytes += count * (sizes.ACTIVITY + sizes.ACTIVITY_MARGIN)
+            self.memory_bytes += count * (sizes.TIMER + sizes.DELAYED)
         if tube in self.growth:
             jobs, size_bytes = self.growth[tube]
             self.growth[tube] = jobs + count, size_bytes + total
@@ -86,7 +87,9 @@ class Cost(Struct, gc=False):
         if put.parent:
             memory += sizes.PENDING_CHILD + sizes.CHILD
         if put.open_ms:
-            memory += sizes.PARENT
+            memory += sizes.PARENT + sizes.DELAYED
+        if put.is_buried:
+            memory += sizes.BURIED
         if memory:
             self.other_bytes += len(lengths) * len(tubes) * text
             self.memory_bytes += len(lengths) * len(tubes) * memory
@@ -97,7 +100,8 @@ class Cost(Struct, gc=False):
         tube = queue.tubes.get(name)
         groups = tube.groups if tube is not None else None
         if groups is None or group not in groups.by_name:
-            self.memory_bytes += sizes.GROUP + text_bytes(group) + sizes.TUBE_GROUPS
+            self.memory_bytes += sizes.GROUP + text_bytes(group)
+            self.memory_bytes += sizes.TUBE_GROUPS + sizes.TUBE_GROUPS_MARGIN
 
     def store_as_value(
         self, queue: Queue, put: Put, key: bytes, is_pinned: bool, old: Value | None

@@ -27,7 +27,7 @@ IDEMPOTENCY_KEY = 510
 RESULT = 570
 #: A result that is kept for a parent, and is therefore in fewer indexes.
 PINNED_RESULT = 530
-VALUE = 480
+VALUE = 530
 OUTCOME = 120
 TUBE = 900
 POLICY = 350
@@ -41,6 +41,14 @@ AUDIT_RECORD = 300
 #: The side tables and the tables of kept data and outcomes while they are empty. Admission does not
 #: count them.
 EMPTY_TABLES = 4_400
+
+# Additions from feature level 9: the index entries of a job in each state, and corrections of two
+# sizes that earlier levels use.
+DELAYED = 50
+BURIED = 100
+CANCELLED = 80
+ACTIVITY_MARGIN = 30
+TUBE_GROUPS_MARGIN = 50
 
 
 def of_body(size_bytes: int) -> int:

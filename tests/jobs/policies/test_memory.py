@@ -94,7 +94,7 @@ def finish_children(queue):
 
 def store_values(queue):
     job = o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, bytes(160))
-    for id in range(4 * COUNT):  # the estimate has too little margin to cover an empty state
+    for id in range(4 * COUNT):
         unique = o.Unique(f"value celery-task-meta-{id:036}")
         queue.request(o.Put("results;celery", [job], unique=unique, ttl_ms=60_000), later=1)
 
@@ -117,6 +117,7 @@ FILLS = {
     "released jobs": lambda queue: queue.request(o.Release(reserve(queue), 0, None)),
     "progress": lambda queue: queue.request(o.ReportProgress(reserve(queue), 0.5, "p" * 200)),
     "cancelled jobs": lambda queue: queue.request(o.CancelJobs([id for id, _ in reserve(queue)])),
+    "buried jobs": lambda queue: queue.request(o.Bury(reserve(queue), 0)),
     "tracebacks": lambda queue: queue.request(o.Bury(reserve(queue), 0, "failed", "t" * 4_000)),
     "errors": lambda queue: queue.request(o.Fail(reserve(queue), 0, "e" * 1_000)),
     "wide errors": lambda queue: queue.request(o.Bury(reserve(queue), 0, "e" * 999 + "😀")),
@@ -154,29 +155,40 @@ FILLS = {
 
 def measure(make):
     """Return the object that `make` returns and its size, with the allocator's rounding."""
+    gc.collect()  # objects that are taken from a free list would not be traced
     tracemalloc.start()
     try:
         made = make()
+        gc.collect()  # objects in a free list would still be traced
         traces = tracemalloc.take_snapshot().traces
     finally:
         tracemalloc.stop()
     return made, sum(-(-trace.size // 16) * 16 for trace in traces)
 
 
+def measure_loaded(machine):
+    pieces = list(dump(machine))
+    load(pieces)  # fill the caches of the decoder
+    return measure(lambda: load(pieces))
+
+
+@pytest.fixture(scope="module")
+def fixed_bytes():
+    """The memory of an empty state that the estimate leaves to the process."""
+    loaded, size_bytes = measure_loaded(Policies().machine)
+    assert size_bytes < 25_000
+    return size_bytes - estimate_bytes(loaded)
+
+
 @pytest.mark.parametrize("kind", FILLS)
-def test_estimate_is_a_close_upper_bound(kind, monkeypatch):
+def test_estimate_is_a_close_upper_bound(kind, fixed_bytes, monkeypatch):
     monkeypatch.setattr(read, "share_number", int)  # as if all numbers differed
     queue = Policies()
     queue.machine.last_id = queue.machine.last_token = IDS[0] - 1
     FILLS[kind](queue)
     queue.machine.tracking.endings = Endings()  # they count as part of the process
-    pieces = list(dump(queue.machine))
-    gc.disable()  # a full collection would empty the free lists, and raise the traced size
-    try:
-        load(pieces)  # fill the caches of the decoder
-        loaded, size_bytes = measure(lambda: load(pieces))
-    finally:
-        gc.enable()
+    loaded, size_bytes = measure_loaded(queue.machine)
+    size_bytes -= fixed_bytes
     assert estimate_bytes(loaded) == estimate_bytes(queue.machine)
     max_ratio = 1.7 if "headers" in kind else 1.4  # short strings are smaller in newer Pythons
     assert size_bytes <= estimate_bytes(loaded) <= max_ratio * size_bytes

@@ -43,7 +43,7 @@ def _details_bytes(headers: Any, time_limit_ms: int) -> int:
 
 
 def value_bytes(key: str, body: bytes) -> int:
-    return 480 + len(key.encode()) + _body_bytes(body)
+    return 530 + len(key.encode()) + _body_bytes(body)
 
 
 def find_parent(model: Model, job: Job) -> int:
@@ -71,7 +71,7 @@ class RequestCost:
             jobs, size = self.growth.get(tube, (0, 0))
             self.growth[tube] = jobs + len(put.jobs), size + sum(len(new[3]) for new in put.jobs)
             if put.group and put.group not in model.groups.get(tube, {}).get("by name", ()):
-                self.memory += 1_950 + text_bytes(put.group)
+                self.memory += 2_000 + text_bytes(put.group)
             for *_, body in put.jobs:
                 self.jobs += 1
                 self.bodies.append(body)
@@ -81,8 +81,9 @@ class RequestCost:
                 self.memory += 350 + _body_bytes(body)
                 self.memory += _details_bytes(put.headers, put.time_limit_ms)
                 options = (put.jobs[0][1], put.ttl_ms, unique, put.group, put.parent, put.open_ms)
-                sizes = (260, 450, 460 + unique, 250, 119, 610)
+                sizes = (340, 450, 460 + unique, 250, 119, 660)
                 self.memory += sum(size for size, on in zip(sizes, options, strict=True) if on)
+                self.memory += 100 * put.is_buried
         return self
 
     def add_result(self, model: Model, job: Job, result: bytes) -> None:
@@ -215,8 +216,9 @@ def _measure(model: Model) -> list[int]:
         stored += _details_bytes(job["headers"], job["time_limit"]) + 50 * bool(job["ttl"])
         stored += text_bytes(job["unique"]) + 60 * bool(job["unique"] and not job["dead_reason"])
         stored += 110 * bool(job["parent"])
-        other += 150 * bool(job["reserves"] or job["kicks"] or job["delay"])
-        other += {"reserved": 200, "delayed": 110}.get(job["state"], 0) + 400 * job["has record"]
+        other += 180 * bool(job["reserves"] or job["kicks"] or job["delay"])
+        other += {"reserved": 200, "delayed": 160, "buried": 100}.get(job["state"], 0)
+        other += 400 * job["has record"] + 80 * job["cancelled"]
         other += 510 * (job["state"] == "reserved" and job["has attempt"])
         other += 110 * bool(job["former parent"])
         if job["failures"]:
@@ -226,6 +228,7 @@ def _measure(model: Model) -> list[int]:
     tubes = len(model.tubes())
     groups = [name for table in model.groups.values() for name in table["by name"]]
     stored += 900 * tubes + 350 * len(model.policies) + 1_000 * min(tubes, len(groups))
+    other += 50 * min(tubes, len(groups))
     stored += sum(950 + text_bytes(name) for name in groups)
     stored += sum(610 + 9 * len(parent["children"]) for parent in model.parents.values())
     stored += sum(530 + len(row[4]) for row in model.finished.values() if row[6])
