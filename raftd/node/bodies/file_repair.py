@@ -18,7 +18,8 @@ from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job, StoredBody
 from raftd.node.bodies.fetch_from_peer import BodyCopies
-from raftd.node.bodies.writer import BodyWriter, find_stored_jobs
+from raftd.node.bodies.file_rewrite import find_stored_jobs
+from raftd.node.bodies.writer import BodyWriter
 from raftd.node.state import NodeState
 from raftd.storage.bodies import BodyFile, body_path
 

@@ -1,7 +1,7 @@
-"""Move large bodies from memory to body files, and rewrite the files that are mostly unused.
+"""Move large bodies from memory to body files.
 
-A file is rewritten by loading its bodies into memory, from where they are written like new bodies.
-The next snapshot then no longer needs the file. For damaged files, see `file_repair.py`.
+Before a snapshot, the writer also writes the bodies that `file_rewrite.py` loads from mostly unused
+files. For damaged files, see `file_repair.py`.
 
 One task runs at a time. It is a generator that yields each disk operation and receives its result,
 and the node keeps applying entries in between.
@@ -9,13 +9,14 @@ and the node keeps applying entries in between.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import Any, TypeVar
 from zlib import crc32
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job, StoredBody
+from raftd.node.bodies.file_rewrite import FileRewriter
 from raftd.node.bodies.reader import BodyReader
 from raftd.node.state import NodeState
 from raftd.schema.levels import VERSION_0_3_LEVEL
@@ -29,22 +30,8 @@ _Task = Generator[Callable[[Callable[[Any], None]], None], Any, _T]
 #: With smaller writes, bodies leave the memory more slowly than a node replays its log.
 _WRITE_JOBS = 2_048
 _WRITE_BYTES = 4 << 20
-#: A file below this fraction of the full size is merged into the next file. Otherwise each snapshot
-#: could leave another small file.
-_SMALL_FILE_FRACTION = 1 / 32
-#: Maximum ticks by which rewriting delays a snapshot (10 s). The next snapshot does the rest.
-_REWRITE_TICKS = 1_000
 #: Ticks between attempts while disk space is missing (1 s).
 _RETRY_TICKS = 100
-
-
-def find_stored_jobs(machine: StateMachine, number: int) -> Iterator[tuple[Job, StoredBody]]:
-    """Yield the jobs whose body is in a closed file. The state may change between the items."""
-    use = machine.bodies.files.get(number)
-    for id in use.ids if use is not None else ():
-        job = machine.jobs.get(id)
-        if job is not None and isinstance(body := job.body, StoredBody) and body.file == number:
-            yield job, body
 
 
 class BodyWriter:
@@ -63,10 +50,10 @@ class BodyWriter:
         self.is_busy = False
         #: Whether the disk had room for the last write.
         self.has_disk_space = True
+        self.rewriter = FileRewriter(node, reader, min_free_bytes, self._has_room)
         self._node = node
         self._files = node.store.bodies
         self._limits = node.config.limits
-        self._reader = reader
         self._min_free_bytes = min_free_bytes
         self._run_guarded = run_guarded
         #: Whether the last task has prepared a snapshot that has not been taken yet.
@@ -101,33 +88,10 @@ class BodyWriter:
         self._is_prepared = False
         return tuple(self._files.closed[number] for number in machine.bodies.files)
 
-    def count_reclaimable_bytes(self, files: Iterable[BodyFile]) -> int:
-        """Return the disk space in `files` that a new snapshot would free."""
-        unused = (
-            (file, file.size_bytes - self._count_live_bytes(file))
-            for file in files
-            if file.number not in self._files.damaged
-        )
-        return sum(size for file, size in unused if 2 * size > file.size_bytes)
-
-    def _count_live_bytes(self, file: BodyFile) -> int:
-        use = self._node.machine.bodies.files.get(file.number)
-        return use.live_bytes if use is not None else 0
-
     def _has_room(self, size_bytes: int) -> bool:
         """Return whether `size_bytes` can be written, leaving room for the log and a snapshot."""
         store = self._node.store
         return store.free_bytes - size_bytes >= self._min_free_bytes + store.snapshots.state_bytes
-
-    def _should_rewrite(self, file: BodyFile) -> bool:
-        if file.number in self._files.damaged:
-            return False
-        live_bytes = self._count_live_bytes(file)
-        if 2 * live_bytes < file.size_bytes:
-            return live_bytes > 0 and self._has_room(live_bytes)
-        # Merging frees no space, so it must not bring the disk near its limit.
-        is_small = file.size_bytes < self._limits.body_file_bytes * _SMALL_FILE_FRACTION
-        return is_small and self._has_room(2 * (live_bytes + self._min_free_bytes))
 
     def _start(self, task: _Task[object]) -> None:
         self.is_busy, self._is_prepared = True, False
@@ -149,30 +113,17 @@ class BodyWriter:
     def _prepare(self, machine: StateMachine) -> _Task[None]:
         """Make all large bodies durable. Those that arrive meanwhile stay in the snapshot."""
         # Nodes below this level could not load a snapshot with body files.
-        has_room = machine.level >= VERSION_0_3_LEVEL and (yield from self._write_resident(machine))
-        until_tick = self._node.raft.tick_count + _REWRITE_TICKS
-        for file in list(self._files.closed.values()):
-            if not has_room or self._node.raft.tick_count >= until_tick:
-                break
-            if self._should_rewrite(file):
-                yield from self._load_file(machine, file.number)
-                has_room = yield from self._write_resident(machine)
+        if machine.level >= VERSION_0_3_LEVEL and (yield from self._write_resident(machine)):
+            for file in self.rewriter.select_files():
+                yield from self.rewriter.load_file(machine, file.number)
+                if not (yield from self._write_resident(machine)):
+                    break
         if self._files.open_file is not None:
             yield self._files.close
         self._is_prepared = True
 
     def _close_file(self) -> _Task[None]:
         yield self._files.close
-
-    def _load_file(self, machine: StateMachine, number: int) -> _Task[None]:
-        """Move the bodies of a closed file into memory, up to the first that is damaged."""
-        loaded: dict[int, bytes] = {}  # by offset, so that copies of a job keep sharing their body
-        for job, body in find_stored_jobs(machine, number):
-            data = loaded.get(body.offset) or (yield partial(self._reader.read, body))
-            if data is None:
-                return
-            if machine.jobs.get(job.id) is job:
-                machine.bodies.move(job, loaded.setdefault(body.offset, data))
 
     def _write_resident(self, machine: StateMachine) -> _Task[bool]:
         """Write the large bodies that are in memory now. Return whether the disk had room."""

@@ -132,7 +132,8 @@ class Compaction:
             self._next_measure_tick = tick + FREE_SPACE_TICKS
             self._is_measuring = True
             self._store.measure_free_space(self._measured)
-            self._reclaimable_bytes = self._bodies.count_reclaimable_bytes(self._newest_body_files)
+            rewriter = self._bodies.rewriter
+            self._reclaimable_bytes = rewriter.count_reclaimable_bytes(self._newest_body_files)
         self.check_disk_space()
 
     def _measured(self) -> None:

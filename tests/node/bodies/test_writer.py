@@ -1,4 +1,4 @@
-"""Large bodies leave the memory, and their files are removed or rewritten."""
+"""Large bodies leave the memory for body files."""
 
 from __future__ import annotations
 
@@ -24,11 +24,6 @@ from tests.node.bodies.harness import (
 from tests.node.harness import Client, restart
 
 
-@pytest.fixture
-def reclaims_often(monkeypatch):
-    monkeypatch.setattr(compaction, "RECLAIM_TICKS", 50)
-
-
 def test_backlog_is_on_disk_once_and_survives_a_power_failure():
     cluster = with_backlog(100)
     for node in (1, 2, 3):
@@ -48,25 +43,6 @@ def test_jobs_that_are_deleted_soon_are_written_only_to_the_log():
         put(cluster, 1)
         delete(cluster, [id])
     assert not files(cluster, 1)
-
-
-@pytest.mark.usefixtures("reclaims_often")
-def test_deletes_alone_free_the_files():
-    cluster = with_backlog(100, nodes=1)
-    delete(cluster, range(1, 101))
-    assert cluster.run(2_000, lambda: not files(cluster, 1))
-
-
-@pytest.mark.usefixtures("reclaims_often")
-def test_mostly_unused_files_are_rewritten():
-    cluster = with_backlog(100, nodes=1)
-    kept = range(1, 101, 10)
-    delete(cluster, [id for id in range(1, 101) if id not in kept])
-    assert cluster.run(3_000, lambda: sum(files(cluster, 1).values()) <= 20 * BODY_BYTES)
-    cluster.crash(1)
-    cluster.start(1)
-    assert cluster.run(3_000, lambda: cluster[1].machine.counts.ready == len(kept))
-    assert reserve_all(cluster, 1) == expected(kept)
 
 
 def test_copies_of_a_job_share_their_body_on_disk():
