@@ -22,9 +22,9 @@ Invariants:
 
 Read `options.py` and `outcome.py`, then `thread_worker.py` or `async_worker.py`, which run ordinary
 and `async def` functions, and `stuck_calls.py` for functions that do not return. `commands/` runs a
-program for each job. `supervisor.py` supervises worker processes (`child_process.py`) through their
-`heartbeat.py`; `signals.py` and `recycling.py` stop them. `reserving/` decides how many jobs to
-prefetch, and when a burst ends. `startup/` starts a worker from a command line.
+program for each job. `supervisor.py` supervises worker processes (`child_process.py`), and
+`heartbeat.py` detects frozen ones; `signals.py` and `recycling.py` stop them. `reserving/` decides
+how many jobs to prefetch, and when a burst ends. `startup/` starts a worker from a command line.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The state of a worker process, in memory that its supervisor can read.
+"""Detect frozen worker processes by their heartbeats, in memory that the supervisor can read.
 
 A function that holds the GIL stops all other threads of its process, which can then neither enforce
 a time limit nor report the problem. Each call is therefore recorded before it begins.
@@ -13,6 +13,11 @@ from struct import Struct
 
 from raftd.work.outcome import Attempt
 
+#: Seconds without a heartbeat after which a process counts as frozen.
+_FROZEN_S = 3.0
+#: Seconds for which a process may be frozen if its jobs have no time limit. With default settings,
+#: the cluster has ended its session by then.
+_MAX_FROZEN_S = 60.0
 #: Offsets of the flags.
 _BEAT, _HAS_RUN_JOBS, _IS_RETIRING = range(3)
 _FLAG_BYTES = 8
@@ -68,3 +73,34 @@ class Heartbeat:
     def read_calls(self) -> dict[int, float]:
         """Return the ends of the time limits by job id. The process must be frozen."""
         return {id: end_s for id, end_s in _CALL.iter_unpack(self._memory[_FLAG_BYTES:]) if id}
+
+
+class FreezeDetector:
+    """The supervisor's decision whether a process is frozen and must be killed."""
+
+    def __init__(self, heartbeat: Heartbeat, stop_timeout_s: float) -> None:
+        self._heartbeat = heartbeat
+        self._stop_timeout_s = stop_timeout_s
+        #: Seconds since the last heartbeat.
+        self._silent_s = 0.0
+
+    def poll(self, elapsed_s: float) -> None:
+        """Check for a heartbeat. `elapsed_s` is the time since the last call."""
+        self._silent_s = 0.0 if self._heartbeat.take_beat() else self._silent_s + elapsed_s
+
+    def find_problem(self, now_s: float, grace_end_s: float) -> str:
+        """Return the reason to kill the process, or ""."""
+        if self._silent_s < _FROZEN_S:
+            return ""
+        calls = self._heartbeat.read_calls()
+        problem = f"has not responded for {self._silent_s:.0f} s"
+        if calls:
+            problem += f" while running job {', '.join(map(str, sorted(calls)))}"
+        end_s, job = min(((end_s, job) for job, end_s in calls.items()), default=(inf, 0))
+        if now_s >= end_s + self._stop_timeout_s:
+            return f"{problem}, and job {job} has exceeded its time limit"
+        if now_s >= grace_end_s:
+            return f"{problem}, and the grace period has ended"
+        # Before the first job, the import of a large extension module can hold the GIL.
+        is_hopeless = self._heartbeat.has_run_jobs and self._silent_s >= _MAX_FROZEN_S
+        return problem if is_hopeless and end_s == inf else ""

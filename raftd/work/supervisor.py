@@ -1,4 +1,4 @@
-"""Supervise worker processes: kill frozen processes, replace them, and shut them down together."""
+"""Supervise worker processes: start, kill and replace them, and shut them down together."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftd.work.child_process import (
     run_child,
     write_error,
 )
-from raftd.work.heartbeat import Heartbeat
+from raftd.work.heartbeat import FreezeDetector, Heartbeat
 from raftd.work.options import WorkOptions
 from raftd.work.signals import STOP_SIGNALS, accept_stop_requests, signal_name
 from raftd.work.stuck_calls import STUCK_STATUS
@@ -30,11 +30,6 @@ _RESTART_DELAY_S = 1.0
 #: Maximum time in seconds that the supervisor blocks. If a signal arrives just before a blocking
 #: call, Python does not run the handler until the call returns.
 _MAX_WAIT_S = 0.5
-#: Seconds without a heartbeat after which a process counts as frozen.
-_FROZEN_S = 3.0
-#: Seconds for which a process may be frozen if its jobs have no time limit. With default settings,
-#: the cluster has ended its session by then.
-_MAX_FROZEN_S = 60.0
 #: Seconds after the grace period for a process that is not frozen to release its jobs and exit.
 _SHUTDOWN_TIMEOUT_S = 2 * EXIT_TIMEOUT_S
 #: Seconds that a process has to print its stacks before it receives SIGKILL.
@@ -49,11 +44,10 @@ _SIGNALS = (*STOP_SIGNALS, *_FORWARDED_SIGNALS, signal.SIGCHLD)
 class _Child:
     """A worker process, and the pipe for its stop requests."""
 
-    def __init__(self, pipe: int, heartbeat: Heartbeat) -> None:
+    def __init__(self, pipe: int, heartbeat: Heartbeat, stop_timeout_s: float) -> None:
         self.pipe = pipe
         self.heartbeat = heartbeat
-        #: Seconds since its last heartbeat.
-        self.silent_s = 0.0
+        self.freeze_detector = FreezeDetector(heartbeat, stop_timeout_s)
         #: Time at which it receives SIGKILL, once it has received `DUMP_SIGNAL`.
         self.kill_s: float | None = None
 
@@ -123,7 +117,7 @@ class Processes:
     def _kill_overdue(self, elapsed_s: float) -> None:
         now_s = time.monotonic()
         for pid, child in self._running.items():
-            child.silent_s = 0.0 if child.heartbeat.take_beat() else child.silent_s + elapsed_s
+            child.freeze_detector.poll(elapsed_s)
             if child.kill_s is not None:
                 if now_s >= child.kill_s:
                     os.kill(pid, signal.SIGKILL)
@@ -136,20 +130,7 @@ class Processes:
         """Return the reason to kill a process, or ""."""
         if now_s >= self._grace_end_s + _SHUTDOWN_TIMEOUT_S:
             return f"is still running {_SHUTDOWN_TIMEOUT_S:g} s after the grace period"
-        if child.silent_s < _FROZEN_S:
-            return ""
-        calls = child.heartbeat.read_calls()
-        problem = f"has not responded for {child.silent_s:.0f} s"
-        if calls:
-            problem += f" while running job {', '.join(map(str, sorted(calls)))}"
-        end_s, job = min(((end_s, job) for job, end_s in calls.items()), default=(inf, 0))
-        if now_s >= end_s + self._options.stop_timeout_s:
-            return f"{problem}, and job {job} has exceeded its time limit"
-        if now_s >= self._grace_end_s:
-            return f"{problem}, and the grace period has ended"
-        # Before the first job, the import of a large extension module can hold the GIL.
-        is_hopeless = child.heartbeat.has_run_jobs and child.silent_s >= _MAX_FROZEN_S
-        return problem if is_hopeless and end_s == inf else ""
+        return child.freeze_detector.find_problem(now_s, self._grace_end_s)
 
     def _reap(self) -> None:
         while self._running:
@@ -202,7 +183,7 @@ class Processes:
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         reader, writer = os.pipe()
         if pid := os.fork():
-            self._running[pid] = _Child(writer, heartbeat)
+            self._running[pid] = _Child(writer, heartbeat, self._options.stop_timeout_s)
             os.close(reader)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
             return

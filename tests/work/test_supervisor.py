@@ -83,8 +83,8 @@ def test_frozen_process_is_killed_only_if_its_job_has_no_time_left(handlers, que
     queue.put(workers.tube, "freeze 4", time_limit=600)
     unlimited = queue.put(workers.tube, "freeze 600")
     code = (
-        "from raftd.cli.main import main; from raftd.work import supervisor; "
-        "supervisor._MAX_FROZEN_S = 0; main()"
+        "from raftd.cli.main import main; from raftd.work import heartbeat; "
+        "heartbeat._MAX_FROZEN_S = 0; main()"
     )
     options = "--tube", workers.tube, "--url", workers.url, "--stop-timeout", "0", "--burst"
     log = subprocess.run(
