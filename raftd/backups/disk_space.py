@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from raftd.backups.rotation import list_backups, select_removable
+from raftd.backups.rotation import list_backups, remove_early, select_removable
 from raftd.backups.served_backup import BackupSource
 from raftd.config import load
 from raftd.errors import CommandRefused
@@ -121,21 +121,12 @@ class BackupSpace:
         return int(low_bytes * FREE_DISK_FACTOR), margin_bytes
 
     def _free(self, backup_bytes: int, snapshot_bytes: int, state_bytes: int) -> None:
-        """Remove the oldest backups until there is room for `backup_bytes` and the reserve."""
+        """Make room for `backup_bytes` and the reserve, or raise CommandRefused."""
         reserve_bytes, margin_bytes = self._find_reserve(snapshot_bytes, state_bytes)
         needed_bytes = backup_bytes + reserve_bytes
-        free_bytes = self._fs.free(self._directory)
-        sizes = {path: path.stat().st_size for path in self._list_removable()}
-        if free_bytes + sum(sizes.values()) >= needed_bytes:
-            for path, size_bytes in sizes.items():
-                if free_bytes >= needed_bytes + margin_bytes:
-                    break
-                path.unlink()
-                self._fs.sync_directory(self._directory)
-                free_bytes += size_bytes
-                self._warn(f"removed the backup {path} early to free disk space")
-            # A file with another link, or in a snapshot of the file system, frees no space.
-            free_bytes = self._fs.free(self._directory)
+        free_bytes = remove_early(
+            self._directory, self._list_removable(), needed_bytes, margin_bytes, self._warn
+        )
         if free_bytes < needed_bytes:
             reserve = f" and {reserve_bytes} must stay free for the node on this file system"
             raise CommandRefused(
