@@ -32,6 +32,20 @@ def is_follow_up(queue: Queue, session: AnySession, claim: bool | None = None) -
     return claim and queue.access.may_work(session.login, queue.now_ms)
 
 
+def admit_put(
+    queue: Queue,
+    session: AnySession,
+    cost: Cost,
+    claim: bool | None = None,
+    run: list[int] | None = None,
+) -> Rejection | None:
+    """Admit a session's put. See `is_follow_up` for `claim`, and `admit` for `run`."""
+    # Most puts come from a producer without users, for which both calls can be skipped.
+    is_started = (claim or session.reserved.count > 0) and is_follow_up(queue, session, claim)
+    payer = find_payer(queue, session) if queue.access.is_enabled else None
+    return admit(queue, payer, cost, is_started, run)
+
+
 def admit(
     queue: Queue,
     payer: User | None,

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from raftd.jobs import placement, reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
+from raftd.jobs.capacity import admission
+from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.handlers import cancel_and_progress, parent_closing
 from raftd.jobs.model.job import Job, JobState
@@ -26,6 +28,22 @@ from raftd.schema.users import Right
 _DELETED = JobEventKind.DELETED  # avoids a slow enum lookup
 
 # -- reserved jobs ------------------------------------------------------------------------------
+
+
+def admit_results(
+    queue: Queue, session: AnySession, delete: o.Delete
+) -> admission.Rejection | None:
+    """Admit the results of a delete. After a rejection, all its jobs stay reserved."""
+    if not delete.result or queue.level < VERSION_0_4_LEVEL:
+        return None
+    cost = Cost()
+    found = (permissions.find_reserved_job(queue, session, *held) for held in delete.jobs)
+    for job in {job.id: job for job in found if isinstance(job, Job)}.values():
+        cost.add_result(queue, job, delete.result)
+        cost.remove_job(queue, job)
+    if not cost.other_bytes:
+        return None
+    return admission.admit(queue, admission.find_payer(queue, session), cost, is_started=True)
 
 
 def delete(

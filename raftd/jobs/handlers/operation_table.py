@@ -26,7 +26,7 @@ from raftd.jobs.auth.permissions import (
     require_user,
 )
 from raftd.jobs.handlers import job_operations as jobs
-from raftd.jobs.handlers import put_runs, puts, replay, schedules
+from raftd.jobs.handlers import put_runs, puts, replay, schedules, successors
 from raftd.jobs.handlers import tube_operations as tubes
 from raftd.jobs.model.session import AnySession, ClientSession, ConnectionSession
 from raftd.jobs.sessions import clients, connections, subscriptions
@@ -96,7 +96,7 @@ _delete_each = _for_each_job(jobs.delete)
 
 
 def _delete(queue: Queue, session: AnySession, delete: o.Delete) -> r.Reply | None:
-    rejection = delete.result and puts.admit_results(queue, session, delete)
+    rejection = delete.result and jobs.admit_results(queue, session, delete)
     return rejection or _delete_each(queue, session, delete)
 
 
@@ -125,7 +125,7 @@ TRANSLATIONS: dict[type, Callable[[ConnectionSession, Any], o.Operation]] = {
 #: None, authentication is not required either.
 TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.Put: (puts.put_jobs, require(Right.PUT)),
-    o.DeleteAndPut: (puts.delete_and_put, require_successors),
+    o.DeleteAndPut: (successors.delete_and_put, require_successors),
     o.Reserve: (subscriptions.reserve, require(Right.WORK)),
     o.Subscribe: (subscriptions.subscribe, require(Right.WORK)),
     o.Flow: (subscriptions.flow, require_user),

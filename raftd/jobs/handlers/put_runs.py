@@ -13,6 +13,7 @@ from typing import Any
 
 from raftd.jobs import placement
 from raftd.jobs.auth import permissions
+from raftd.jobs.capacity import admission
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.handlers import puts
 from raftd.jobs.model.session import ConnectionSession, GatewayState
@@ -36,7 +37,7 @@ def _admit(
     cost, lengths = Cost(), list(map(len, bodies))
     cost.add_bodies(queue, tube.name, lengths, delay_ms)
     # Sessions can differ in their reservations, so follow-ups are admitted one at a time.
-    return puts.admit_put(queue, session, cost, is_follow_up=False, run=lengths) is None
+    return admission.admit_put(queue, session, cost, claim=False, run=lengths) is None
 
 
 def put_run(queue: Queue, session: ConnectionSession, run: c.PutRun) -> r.InsertedMany | r.Replies:

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftd.jobs import reservations
-from raftd.jobs.handlers import operation_table, parent_closing, puts
+from raftd.jobs.handlers import operation_table, parent_closing, puts, unique_puts
 from raftd.jobs.model.group import GroupRules
 from raftd.jobs.model.job import Job
 from raftd.jobs.state import Queue
@@ -50,7 +50,7 @@ def _job_put_as_buried_does_not_hold_its_group(original: Any) -> Any:
     return lambda queue, job: None
 
 
-@mutant("job put as buried is ready", puts, "_insert_jobs", focus=_IMPORTS)
+@mutant("job put as buried is ready", puts, "insert_jobs", focus=_IMPORTS)
 def _job_put_as_buried_is_ready(original: Any) -> Any:
     return lambda queue, session, tube, put: original(
         queue, session, tube, replace(put, is_buried=False)
@@ -97,7 +97,7 @@ def _waiting_job_treated_as_delayed(original: Any) -> Any:
     return property(lambda self: False)
 
 
-@mutant("maximum delay of a replaced job restarts", puts, "_limit_delay", seed=43)
+@mutant("maximum delay of a replaced job restarts", unique_puts, "_limit_delay", seed=43)
 def _maximum_delay_of_a_replaced_job_restarts(original: Any) -> Any:
     return lambda new, unique, age_ms: original(new, unique, 0)
 

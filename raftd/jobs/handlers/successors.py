@@ -1,0 +1,40 @@
+"""Delete a reserved job and put its successors atomically (docs/workflows.md)."""
+
+from __future__ import annotations
+
+from raftd.jobs.auth import permissions
+from raftd.jobs.capacity import admission
+from raftd.jobs.capacity.request_costs import Cost
+from raftd.jobs.handlers import job_operations, puts
+from raftd.jobs.model.job import Job
+from raftd.jobs.model.session import AnySession
+from raftd.jobs.state import Queue
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.levels import VERSION_0_4_LEVEL
+
+
+def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r.OperationReply:
+    """Put the successors of a reserved job and delete it, or do neither (I50)."""
+    job = permissions.find_reserved_job(queue, session, *step.job)
+    if not isinstance(job, Job):
+        return r.UnchangedJobs([step.job[0]]) if type(job) is r.NotFound else job
+    for put in step.puts:
+        if put.parent and (refusal := puts.check_parent(queue, session, put.parent)):
+            return refusal
+    cost = Cost()
+    for put in step.puts:
+        cost.add_put(queue, put, (put.tube,))
+    cost.add_result(queue, job, step.result)
+    cost.remove_job(queue, job)
+    if queue.level >= VERSION_0_4_LEVEL:
+        is_started = all(put.is_follow_up is not False for put in step.puts)
+    else:  # only a step that is no larger than its job passes a limit
+        is_started = cost.jobs <= 1 and cost.body_bytes <= len(job.body)
+    if rejection := admission.admit(queue, admission.find_payer(queue, session), cost, is_started):
+        return rejection
+    first_id = queue.last_id + 1
+    for put in step.puts:
+        puts.insert_jobs(queue, session, queue.tube(put.tube), put)
+    job_operations.delete(queue, session, *step.job, step.result)
+    return r.InsertedMany(first_id, cost.jobs, False)

@@ -1,0 +1,117 @@
+"""Puts with a unique key: duplicates, replacing and debouncing a job, and framework values."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftd.jobs import placement, reservations
+from raftd.jobs.auth import permissions
+from raftd.jobs.capacity import admission, framework_results
+from raftd.jobs.capacity.request_costs import Cost
+from raftd.jobs.containers.text_size import text_bytes
+from raftd.jobs.model.job import Job, JobState
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import AnySession
+from raftd.jobs.policies import unique_keys
+from raftd.jobs.state import Queue
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.policy import NO_POLICY
+
+
+def put_duplicate(
+    queue: Queue, session: AnySession, put: o.Put, existing: Job, cost: Cost
+) -> r.OperationReply:
+    """Return the id of the job that has the put's unique key. Only an idempotency key is stored."""
+    rejection: admission.Rejection | None = None
+    if queue.level < VERSION_0_4_LEVEL:
+        rejection = _check_old_put(queue, session, cost)
+    elif put.key:
+        rejection = admission.admit_put(
+            queue, session, Cost(jobs=1, other_bytes=text_bytes(put.key))
+        )
+    return rejection or r.InsertedMany(existing.id, 1, True)
+
+
+def _check_old_put(queue: Queue, session: AnySession, cost: Cost) -> admission.Rejection | None:
+    """Check a put that creates no job. Below feature level 9, it is rejected like any other put."""
+    payer = admission.find_payer(queue, session)
+    cost.growth = {}
+    if payer is not None and queue.level >= VERSION_0_3_LEVEL:
+        payer = payer.copy()  # the put is free
+    return admission.admit(queue, payer, cost, is_started=False)
+
+
+def put_value(
+    queue: Queue, session: AnySession, put: o.Put, unique: o.Unique, cost: Cost
+) -> r.OperationReply:
+    """Store a framework's value. Only a pinned value counts as part of the queue."""
+    key, old = (
+        unique.key.encode(),
+        framework_results.find(queue, put.tube, unique.key, queue.now_ms),
+    )
+    if old is not None and not unique.replaces:
+        return put_duplicate(queue, session, put, old, cost)
+    is_pinned = framework_results.is_pinned(put, unique.key)
+    cost.store_as_value(queue, put, key, is_pinned, old)
+    # A released worker does not mark the bookkeeping of a chord as a follow-up.
+    is_started = not is_pinned or admission.is_follow_up(
+        queue, session, put.is_follow_up is not False
+    )
+    if rejection := admission.admit(queue, admission.find_payer(queue, session), cost, is_started):
+        return rejection
+    owner = None if is_pinned else permissions.identity(queue, session)
+    return r.InsertedMany(
+        framework_results.store(queue, session.key, put, key, owner), 1, old is not None
+    )
+
+
+def put_replacing(
+    queue: Queue, session: AnySession, put: o.Put, unique: o.Unique, old: Job | None, cost: Cost
+) -> r.OperationReply:
+    """Put a job in place of `old`, the job with its unique key.
+
+    A reserved job passes its key to the new job, which waits for its end.
+    """
+    if old is not None and old.state is not JobState.RESERVED:
+        return _replace(queue, session, put, unique, old, cost)
+    if rejection := admission.admit_put(queue, session, cost, put.is_follow_up):
+        return rejection
+    tube, new = queue.tube(put.tube), _limit_delay(put.jobs[0], unique, 0)
+    if old is not None:
+        unique_keys.free_unique_key(queue, old)
+        queue.workflows.replacements[old.id] = queue.last_id + 1
+    id = placement.insert(queue, tube, new, [new.body], [session.key], put, old is not None)
+    return r.InsertedMany(id, 1, False)
+
+
+def _replace(
+    queue: Queue, session: AnySession, put: o.Put, unique: o.Unique, old: Job, cost: Cost
+) -> r.OperationReply:
+    """Replace a queued job with a new one that has the same id and age. No job is evicted.
+
+    The new job is another object, so that a body file never receives the wrong body for it.
+    """
+    tube, new = old.tube, _limit_delay(put.jobs[0], unique, queue.now_ms - old.created_ms)
+    growth_bytes = len(new.body) - len(old.body)
+    if growth_bytes > 0 and 0 < (tube.policy or NO_POLICY).max_bytes < tube.bytes + growth_bytes:
+        is_old = queue.level < VERSION_0_4_LEVEL
+        return (is_old and _check_old_put(queue, session, cost)) or r.TubeFull()
+    cost.remove_job(queue, old)
+    cost.growth = {}
+    if rejection := admission.admit_put(queue, session, cost, put.is_follow_up):
+        return rejection
+    is_waiting = old.is_waiting
+    reservations.dequeue(queue, old)
+    placement.remove(queue, old, None)
+    job = placement.to_job(old.id, tube, new, new.body, old.created_ms)
+    rows = queue.side_tables.to_rows(put)
+    placement.place(queue, job, JobEventKind.REPLACED, session.key, put, rows, is_waiting)
+    return r.InsertedMany(job.id, 1, True)
+
+
+def _limit_delay(new: o.NewJob, unique: o.Unique, age_ms: int) -> o.NewJob:
+    if not unique.max_delay_ms:
+        return new
+    return replace(new, delay_ms=min(new.delay_ms, max(0, unique.max_delay_ms - age_ms)))
