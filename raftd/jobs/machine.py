@@ -25,17 +25,17 @@ from raftd.jobs.handlers import (
     parent_closing,
     put_runs,
     request_deduplication,
+    reservation_expiry,
     schedules,
     tube_operations,
 )
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import GatewayState
-from raftd.jobs.policies import job_expiry, retries
-from raftd.jobs.sessions import clients, connections, subscriptions, waits
+from raftd.jobs.policies import job_expiry
+from raftd.jobs.sessions import clients, connections, subscriptions
 from raftd.jobs.snapshot.disposal import clear_in_steps
 from raftd.jobs.snapshot.write import dump
 from raftd.jobs.state import AddressedReply, Queue
-from raftd.jobs.tracking import attempts
 from raftd.jobs.workflows import groups
 from raftd.schema import commands as c
 from raftd.schema import replies as r
@@ -286,18 +286,7 @@ def fire(queue: Queue, timer: Timer) -> None:
         reservations.dequeue(queue, job)
         placement.make_ready(queue, job, JobEventKind.DELAY_EXPIRED, None)
     elif kind is Kind.TTR:
-        job = queue.jobs[cast(int, id)]
-        queue.edit_activity(job).timeouts += 1
-        queue.job_timeouts += 1
-        is_failure = waits.job_timed_out(queue, job)
-        reservations.end_reservation(queue, job)
-        if is_failure:
-            worker = attempts.find_worker(queue, job)
-            attempts.record_failure(queue, job, worker, "the time to run expired")
-            retries.job_failed(queue, job, 0, JobEventKind.TIMED_OUT, None)
-        else:
-            queue.edit_activity(job).releases += 1
-            retries.requeue(queue, job, 0, JobEventKind.TIMED_OUT, None)
+        reservation_expiry.ttr_expired(queue, queue.jobs[cast(int, id)])
     elif kind is Kind.TIME_LIMIT:
         cancel_and_progress.time_limit_expired(queue, queue.jobs[cast(int, id)])
     elif kind is Kind.PAUSE:
