@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftd.jobs.auth.users import QUOTA_BURST_S
+from raftd.jobs.auth.quotas import QUOTA_BURST_S
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r

@@ -13,9 +13,10 @@ from math import inf
 
 import msgspec
 
+from raftd.jobs.auth.grants import Tubes
 from raftd.schema import replies as r
 from raftd.schema import users as g
-from raftd.schema.users import ALL_TUBES, Grant, Login, Quota, Record, Right, Tubes
+from raftd.schema.users import ALL_TUBES, Grant, Login, Quota, Record, Right
 
 #: Maximum number of users, and of grants and tokens per user.
 MAX_USERS = 10_000
@@ -24,11 +25,7 @@ MAX_TOKENS_PER_USER = 100
 #: Maximum number of records in each of the two audit logs: one for users and members, and one for
 #: tubes. Each log uses about 3 MB of memory on each node.
 MAX_AUDIT_RECORDS = 10_000
-#: Burst allowance of a quota, in seconds at the full rate.
-QUOTA_BURST_S = 5
 
-_US = 1_000_000
-_BURST_US = QUOTA_BURST_S * _US
 _ALL = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
 _NONE = Tubes([], Right.READ)
 
@@ -85,47 +82,6 @@ class User(msgspec.Struct, gc=False):
             or ("password" in methods and self.password is not None)
             or ("certificate" in methods and login == Login("certificate", self.name))
         )
-
-    def refill_times_us(self, jobs_us: int, bytes_us: int, now_ms: int) -> tuple[int, int]:
-        """Return the times at which the quotas would be replenished after these charges."""
-        now_us = now_ms * 1_000
-        jobs_at_us, bytes_at_us = self.jobs_refilled_us, self.bytes_refilled_us
-        return (
-            (jobs_at_us if jobs_at_us > now_us else now_us) + jobs_us,
-            (bytes_at_us if bytes_at_us > now_us else now_us) + bytes_us,
-        )
-
-    def has_quota(self, jobs: int, size_bytes: int, now_ms: int) -> bool:
-        """Return whether the quota allows putting `jobs` jobs of `size_bytes` in total."""
-        # A put larger than the burst size is accepted if the quota is fully replenished.
-        now_us, quota = now_ms * 1_000, self.quota
-        jobs_us, bytes_us = self.jobs_refilled_us - now_us, self.bytes_refilled_us - now_us
-        # A result creates no job, so a debt of jobs does not delay it.
-        has_jobs = not jobs or jobs_us <= 0 or jobs_us + _to_us(jobs, quota.jobs_per_s) <= _BURST_US
-        return has_jobs and (
-            bytes_us <= 0 or bytes_us + _to_us(size_bytes, quota.bytes_per_s) <= _BURST_US
-        )
-
-    def charge_quota(self, jobs: int, size_bytes: int, now_ms: int) -> None:
-        """Charge jobs and bytes to the quota."""
-        quota = self.quota
-        jobs_us, bytes_us = _to_us(jobs, quota.jobs_per_s), _to_us(size_bytes, quota.bytes_per_s)
-        self.jobs_refilled_us, self.bytes_refilled_us = self.refill_times_us(
-            jobs_us, bytes_us, now_ms
-        )
-
-    def try_charge_each(self, sizes: list[int], now_ms: int) -> bool:
-        """Charge one put for each size, if they all fit in the burst. Return whether they do."""
-        if not sizes:
-            return True
-        # The cost of each put is rounded down.
-        jobs_us, rate = len(sizes) * _to_us(1, self.quota.jobs_per_s), self.quota.bytes_per_s
-        bytes_us = sum([size * _US // rate for size in sizes]) if rate else 0
-        times_us = self.refill_times_us(jobs_us, bytes_us, now_ms)
-        if max(times_us) > now_ms * 1_000 + _BURST_US:
-            return False
-        self.jobs_refilled_us, self.bytes_refilled_us = times_us
-        return True
 
     def copy(self) -> User:
         """Return a copy that can be modified independently."""
@@ -371,11 +327,6 @@ def removes_access(change: g.Change) -> bool:
         case g.AddGrant(grant=grant) | g.RemoveGrant(grant=grant):
             return grant.right is Right.OPERATE and grant.is_denied == (type(change) is g.AddGrant)
     return False
-
-
-def _to_us(amount: int, per_second: int) -> int:
-    """Return the time in which a quota replenishes `amount`."""
-    return amount * _US // per_second if per_second else 0
 
 
 def _apply_change(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftd.jobs.auth import quotas
 from raftd.jobs.auth.users import User
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.model.session import AnySession
@@ -76,16 +77,16 @@ def admit(
     if run is not None:
         if not overflow_and_dead_letters.has_room_in_all(queue, cost.growth):
             return r.TubeFull()
-        if payer is not None and not payer.try_charge_each(run, queue.now_ms):
+        if payer is not None and not quotas.try_charge_each(payer, run, queue.now_ms):
             return r.OverQuota()
     else:
-        if payer is not None and not payer.has_quota(cost.jobs, size_bytes, queue.now_ms):
+        if payer is not None and not quotas.has_quota(payer, cost.jobs, size_bytes, queue.now_ms):
             return r.OverQuota()
         fits = not queue.policies.tubes or overflow_and_dead_letters.make_room_in_all(
             queue, cost.growth
         )
         if payer is not None and (fits or level < VERSION_0_3_LEVEL):
-            payer.charge_quota(cost.jobs, size_bytes, queue.now_ms)
+            quotas.charge(payer, cost.jobs, size_bytes, queue.now_ms)
         if not fits:
             return r.TubeFull()
     if level >= VERSION_0_4_LEVEL:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.jobs import placement
-from raftd.jobs.auth import audit, permissions
+from raftd.jobs.auth import audit, permissions, quotas
 from raftd.jobs.auth.users import User
 from raftd.jobs.capacity import admission, request_costs, sizes
 from raftd.jobs.capacity.request_costs import Cost
@@ -124,11 +124,11 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
     if queue.level < VERSION_0_4_LEVEL:
         # The quota comes first, and any other rejection is reported as a full tube.
         size_bytes = len(schedule.plan.job.body)
-        if payer is not None and not payer.has_quota(1, size_bytes, queue.now_ms):
+        if payer is not None and not quotas.has_quota(payer, 1, size_bytes, queue.now_ms):
             return r.OverQuota()
         is_rejected = _put(queue, schedule, None) is not None
         if payer is not None and not (is_rejected and queue.level >= VERSION_0_3_LEVEL):
-            payer.charge_quota(1, size_bytes, queue.now_ms)
+            quotas.charge(payer, 1, size_bytes, queue.now_ms)
         if is_rejected:
             return r.TubeFull()
     elif rejection := _put(queue, schedule, payer):

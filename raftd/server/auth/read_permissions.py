@@ -11,6 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raftd.common.addresses import SLOTS
+from raftd.jobs.auth.grants import Tubes
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.queries import Query
 from raftd.node.gateway.ordered_channel import OrderedChannel
@@ -19,7 +20,7 @@ from raftd.schema.commands import LogIn
 from raftd.schema.operations import Replay
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.replies import NotAuthorized
-from raftd.schema.users import ALL_TUBES, Grant, Login, Right, Tubes
+from raftd.schema.users import ALL_TUBES, Grant, Login, Right
 
 #: The cost of scanning an item with a permission check, in work budget steps. It takes about 0.3
 #: µs, compared with 0.1 µs without the check.

@@ -10,12 +10,13 @@ import shlex
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from raftd.jobs.auth.grants import Patterns
 from raftd.jobs.auth.permissions import Need, Requirement
 from raftd.jobs.handlers.operation_table import TRANSITIONS
 from raftd.jobs.model.job import JobState
 from raftd.schema import commands as c
 from raftd.schema import operations as o
-from raftd.schema.users import ALL_TUBES, Patterns, Right
+from raftd.schema.users import ALL_TUBES, Right
 from raftd.server.auth.read_permissions import Permissions
 
 OPERATE: Need = (Right.OPERATE, ALL_TUBES)

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftd.jobs.auth.grants import Tubes
 from raftd.jobs.auth.users import MAX_AUDIT_RECORDS, MAX_GRANTS_PER_USER
 from raftd.jobs.handlers.operation_table import TRANSITIONS, TRANSLATIONS
 from raftd.jobs.machine import StateMachine
@@ -21,7 +22,7 @@ from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.levels import ACCESS_LEVEL, FEATURE_LEVEL, RESERVATION_OWNER_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
-from raftd.schema.users import Grant, Login, Right, Tubes
+from raftd.schema.users import Grant, Login, Right
 from tests.jobs.auth.harness import OPERATOR, ROOT, Secured, by_token, only, token_of
 from tests.jobs.harness import Queue, put
 

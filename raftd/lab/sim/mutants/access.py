@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from raftd.jobs import reservations
-from raftd.jobs.auth import permissions
+from raftd.jobs.auth import permissions, quotas
 from raftd.jobs.auth import users as access
+from raftd.jobs.auth.grants import Tubes
 from raftd.jobs.auth.users import Access, User
 from raftd.jobs.handlers import job_operations, schedules
 from raftd.jobs.state import Queue
@@ -17,7 +18,7 @@ from raftd.schema.replies import AccessRefused
 # -- rights (I34) -------------------------------------------------------------------------------
 
 
-@mutant("denial ignored", users.Tubes, "__init__")
+@mutant("denial ignored", Tubes, "__init__")
 def _denial_ignored(original: Any) -> Any:
     return lambda self, grants, right: original(
         self, [grant for grant in grants if not grant.is_denied], right
@@ -71,12 +72,12 @@ def _waiting_worker_keeps_a_revoked_right(original: Any) -> Any:
 # -- quotas (I35) -------------------------------------------------------------------------------
 
 
-@mutant("put rate not limited", User, "has_quota", seed=25)
+@mutant("put rate not limited", quotas, "has_quota", seed=25)
 def _put_rate_not_limited(original: Any) -> Any:
     return lambda *args: True
 
 
-@mutant("run of puts not charged", User, "try_charge_each", seed=25)
+@mutant("run of puts not charged", quotas, "try_charge_each", seed=25)
 def _run_of_puts_not_charged(original: Any) -> Any:
     return lambda *args: True
 
@@ -86,12 +87,12 @@ def _declared_tubes_not_limited(original: Any) -> Any:
     return lambda *args: True
 
 
-@mutant("put charged twice", User, "has_quota")
+@mutant("put charged twice", quotas, "has_quota")
 def _put_charged_when_checked(original: Any) -> Any:
     def has_quota(user: User, *arguments: int) -> bool:
         is_admitted: bool = original(user, *arguments)
         if is_admitted:
-            user.charge_quota(*arguments)
+            quotas.charge(user, *arguments)
         return is_admitted
 
     return has_quota
