@@ -48,7 +48,7 @@ from raftd.server.runtime.garbage_collector import CycleCollector
 from raftd.server.runtime.periodic import repeat
 from raftd.server.runtime.reactor import IterationReactor, Pauses, find_call_soon
 from raftd.server.runtime.snapshot_fork import ForkSnapshotWriter
-from raftd.storage.consistency import REPLACE_ADVICE
+from raftd.storage.directory_owner import REPLACE_ADVICE
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.slot_directories import mark_removed
 from raftd.storage.store import Opened, Store

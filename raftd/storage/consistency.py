@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftd.common.note import Note
-from raftd.errors import ADVICE, CorruptionError, Retired, StorageError
-from raftd.raft.membership import Membership, format_nodes
+from raftd.errors import ADVICE, CorruptionError
+from raftd.raft.membership import Membership
 from raftd.raft.messages import Configuration, Entry
 from raftd.raft.ready import Base
 from raftd.storage.filesystem import FileSystem
@@ -14,44 +14,6 @@ from raftd.storage.log import RecoveredLog, SegmentedLog, Tail
 from raftd.storage.segment_format import Damage
 from raftd.storage.snapshots import Meta
 from raftd.storage.vote import Identity
-
-#: The remedy for an outdated data directory, without automatic membership.
-REPLACE_ADVICE = (
-    "Attach the current disk, or replace this node with `raftd member replace` "
-    "(see `raftd docs troubleshooting`)"
-)
-
-
-def check_owner(directory: str, found: Identity, expected: Identity) -> None:
-    """Raise StorageError if the directory is retired, or belongs to another node or cluster."""
-    if found.is_retired:
-        raise Retired(
-            f"{directory} is an outdated copy of the data of node {found.node}: the disk was "
-            f"rolled back or cloned. Nothing was changed. {REPLACE_ADVICE}"
-        )
-    # Once the cluster is bootstrapped, its log defines the members, and the configuration file may
-    # be outdated.
-    if (found.node, found.cluster) == (expected.node, expected.cluster) and (
-        found.cluster_id or found.voters == expected.voters
-    ):
-        return
-    raise StorageError(
-        f"{directory} belongs to node {found.node} of cluster {found.cluster!r} "
-        f"with the nodes {format_nodes(found.voters)}, but the configuration is for "
-        f"node {expected.node} of {expected.cluster!r} with {format_nodes(expected.voters)}. "
-        "Nothing was changed. Use the original configuration or another data directory"
-    )
-
-
-def check_snapshot(directory: str, meta: Meta, identity: Identity) -> None:
-    """Raise StorageError if the snapshot belongs to another cluster."""
-    cluster_id = meta.configuration.cluster_id
-    if meta.cluster != identity.cluster or identity.cluster_id not in (b"", cluster_id):
-        raise StorageError(
-            f"{directory}/snap contains a snapshot from another cluster "
-            f"({meta.cluster!r}, {cluster_id.hex()}). Nothing was changed. "
-            "Use the data directory of this node"
-        )
 
 
 def recover_log(

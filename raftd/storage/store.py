@@ -22,13 +22,8 @@ from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import ENTRY_OVERHEAD_BYTES, Entry, Snapshot, total_bytes
 from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.storage.bodies import BodyFiles
-from raftd.storage.consistency import (
-    check_owner,
-    check_snapshot,
-    describe_removed_tail,
-    find_voters,
-    recover_log,
-)
+from raftd.storage.consistency import describe_removed_tail, find_voters, recover_log
+from raftd.storage.directory_owner import check_owner, check_snapshot
 from raftd.storage.disk_worker import Worker, run_operation
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.incoming_snapshot import IncomingSnapshot

@@ -1,0 +1,46 @@
+"""Refuse a data directory that belongs to another node or cluster, or that is retired."""
+
+from __future__ import annotations
+
+from raftd.errors import Retired, StorageError
+from raftd.raft.membership import format_nodes
+from raftd.storage.snapshots import Meta
+from raftd.storage.vote import Identity
+
+#: The remedy for an outdated data directory, without automatic membership.
+REPLACE_ADVICE = (
+    "Attach the current disk, or replace this node with `raftd member replace` "
+    "(see `raftd docs troubleshooting`)"
+)
+
+
+def check_owner(directory: str, found: Identity, expected: Identity) -> None:
+    """Raise StorageError if the directory is retired, or belongs to another node or cluster."""
+    if found.is_retired:
+        raise Retired(
+            f"{directory} is an outdated copy of the data of node {found.node}: the disk was "
+            f"rolled back or cloned. Nothing was changed. {REPLACE_ADVICE}"
+        )
+    # Once the cluster is bootstrapped, its log defines the members, and the configuration file may
+    # be outdated.
+    if (found.node, found.cluster) == (expected.node, expected.cluster) and (
+        found.cluster_id or found.voters == expected.voters
+    ):
+        return
+    raise StorageError(
+        f"{directory} belongs to node {found.node} of cluster {found.cluster!r} "
+        f"with the nodes {format_nodes(found.voters)}, but the configuration is for "
+        f"node {expected.node} of {expected.cluster!r} with {format_nodes(expected.voters)}. "
+        "Nothing was changed. Use the original configuration or another data directory"
+    )
+
+
+def check_snapshot(directory: str, meta: Meta, identity: Identity) -> None:
+    """Raise StorageError if the snapshot belongs to another cluster."""
+    cluster_id = meta.configuration.cluster_id
+    if meta.cluster != identity.cluster or identity.cluster_id not in (b"", cluster_id):
+        raise StorageError(
+            f"{directory}/snap contains a snapshot from another cluster "
+            f"({meta.cluster!r}, {cluster_id.hex()}). Nothing was changed. "
+            "Use the data directory of this node"
+        )
