@@ -27,13 +27,13 @@ from raftd.errors import Retired, TooOld
 from raftd.limits import CLOCK_CHECK_S, DEFAULT_JOB_BYTES, LIMITS, TICK_MS, Limits
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment
+from raftd.node.monitoring.readiness import find_unready_reason
 from raftd.node.node import Node
 from raftd.node.wall_clock import NO_BOOT_CLOCK, BootClock
 from raftd.schema.commands import Settings
 from raftd.server.auth.authentication import Authentication
 from raftd.server.context import ServerContext
 from raftd.server.event_reporter import EventReporter
-from raftd.server.health import find_unready_reason
 from raftd.server.history_service import HistoryService
 from raftd.server.line import LineServerFactory
 from raftd.server.membership.member_service import MemberService

@@ -1,4 +1,4 @@
-"""Readiness, and the `health` listener for probes that cannot present a certificate.
+"""The `health` listener, for probes that cannot present a certificate.
 
 The listener uses neither TLS nor authentication, so it shares no handlers or connection slots with
 the HTTP listener.
@@ -16,31 +16,10 @@ from twisted.python.failure import Failure
 
 from raftd.common.clock import Clock
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES
-from raftd.node.node import Node
-from raftd.node.snapshots.disk_space import DISK_FULL
 
 #: Maximum number of open connections. Above this limit, the oldest is closed, so that idle clients
 #: cannot block probes.
 MAX_PROBES = 8
-
-
-def find_unready_reason(node: Node, is_draining: bool, needs_leader: bool = True) -> str:
-    """Return why clients should not use the node, or "" if it is ready.
-
-    With `auto_membership`, a restarted node can rejoin as a learner. It is not ready until it is a
-    voter, so that a rolling restart preserves the quorum.
-    """
-    raft = node.raft
-    if is_draining:
-        return "the node is draining"
-    if node.is_disk_full:
-        return DISK_FULL
-    if needs_leader and not raft.leader:
-        return "no leader is known"
-    is_joining = node.config.has_slots and raft.node not in raft.voters
-    if node.catch_up.is_behind() or is_joining:
-        return "the node is catching up"
-    return ""
 
 
 class _Probe(Protocol):

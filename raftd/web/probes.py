@@ -7,11 +7,11 @@ from collections.abc import Callable
 from twisted.internet.defer import Deferred
 
 from raftd.common.clock import Clock
+from raftd.node.monitoring.readiness import find_unready_reason
 from raftd.node.node import Node
 from raftd.server.auth.read_permissions import Permissions, can_read_everything
 from raftd.server.auth.refusals import READ_ALL, explain
 from raftd.server.context import ServerContext
-from raftd.server.health import find_unready_reason
 from raftd.server.runtime.slices import run_in_slices
 from raftd.web.http.site import HttpRequest, respond
 from raftd.web.metrics import CONTENT_TYPE, Metrics

@@ -7,6 +7,6 @@ For jobs, read `job_events.py` first. It passes each event to `job_observer.py`,
 counts into `series.py` for the whole queue, and into `tube_history.py` and `figures.py` for each
 tube.
 
-The other modules are independent: `catch_up.py`, `peer_status.py`, `member_events.py` and
-`settings_drift.py`.
+The other modules are independent: `catch_up.py`, `readiness.py`, `peer_status.py`,
+`member_events.py` and `settings_drift.py`.
 """

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import LIMITS
+from raftd.node.monitoring.readiness import find_unready_reason
 from raftd.raft.messages import InstallSnapshot
 from raftd.schema.commands import Put
-from raftd.server.health import find_unready_reason
 
 BEHIND = "the node is catching up"
 

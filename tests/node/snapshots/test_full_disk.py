@@ -7,11 +7,11 @@ import pytest
 
 from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import Limits
+from raftd.node.monitoring.readiness import find_unready_reason
 from raftd.raft.admin_results import DONE
 from raftd.raft.messages import AppendEntries, InstallSnapshot, TransferLeadership, total_bytes
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.server.health import find_unready_reason
 from tests.node.harness import Client, follower
 
 KILO = 1_000
