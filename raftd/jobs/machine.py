@@ -15,7 +15,7 @@ from typing import cast
 import msgspec
 
 from raftd.jobs import placement, reservations
-from raftd.jobs.capacity import framework_results, kept_data_eviction, restrictions
+from raftd.jobs.capacity import framework_results, kept_data_eviction, memory_and_disk_limits
 from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.handlers import (
@@ -117,9 +117,9 @@ class StateMachine(Queue):
             case c.Settings() as settings:
                 self.settings, self.settings_index = settings, self.applied_index
             case c.DiskSpace() as disk:
-                restrictions.set_disk_space(self, disk)
+                memory_and_disk_limits.set_disk_space(self, disk)
             case c.MemoryLimit() as limit:
-                restrictions.set_memory_limit(self, limit)
+                memory_and_disk_limits.set_memory_limit(self, limit)
             case c.LowMemory() as low_memory if self.level < VERSION_0_4_LEVEL:
                 self.low_memory = low_memory
             case c.Evict(keys, results) if self.level < VERSION_0_4_LEVEL:

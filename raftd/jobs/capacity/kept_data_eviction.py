@@ -9,7 +9,7 @@ from heapq import heapify, heappop, heappush
 from math import inf
 from typing import cast
 
-from raftd.jobs.capacity import framework_results, memory_estimate, restrictions
+from raftd.jobs.capacity import framework_results, memory_and_disk_limits, memory_estimate
 from raftd.jobs.capacity.kept_data import Holding, Kept
 from raftd.jobs.model.job import Value
 from raftd.jobs.state import Queue
@@ -26,7 +26,7 @@ MAX_RENEWALS = 500
 def restore(queue: Queue) -> None:
     """Recompute the values that are derived from a loaded state."""
     if queue.level >= VERSION_0_4_LEVEL:
-        restrictions.size_outcomes(queue)
+        memory_and_disk_limits.size_outcomes(queue)
         memory_estimate.measure(queue)
         _plan_next(queue)
 
@@ -48,9 +48,9 @@ def end_entry(queue: Queue, kept_before_bytes: int) -> None:
         or queue.low_memory.is_low
         or 0 < queue.space.limit_bytes <= usage.queue_bytes
     ):
-        restrictions.update(queue)
+        memory_and_disk_limits.update(queue)
     if queue.space.is_exhausted:
-        queue.space.is_exhausted = restrictions.is_allowance_half_used(queue)
+        queue.space.is_exhausted = memory_and_disk_limits.is_allowance_half_used(queue)
     if not has_kept_data:
         queue.upkeep_due_ms = None
         return

@@ -12,7 +12,7 @@ from raftd.errors import Overloaded
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MIN_FREE_DISK_BYTES, TICK_MS
 from raftd.node.config import NodeConfig
-from raftd.node.leader.memory_limit import find_memory_change
+from raftd.node.leader.memory_proposals import find_memory_change
 from raftd.node.peers.admission import Admission
 from raftd.node.peers.feature_levels import FeatureLevels
 from raftd.node.peers.rollback_detection import Positions

@@ -6,7 +6,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftd.jobs.capacity import admission, framework_results, kept_data_eviction, restrictions
+from raftd.jobs.capacity import (
+    admission,
+    framework_results,
+    kept_data_eviction,
+    memory_and_disk_limits,
+)
 from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.state import Queue
@@ -60,6 +65,6 @@ def _values_count_as_part_of_the_queue(original: Any) -> Any:
     return lambda put, key: True
 
 
-@mutant("low memory never ends", restrictions, "SUFFICIENT_PERCENT")
+@mutant("low memory never ends", memory_and_disk_limits, "SUFFICIENT_PERCENT")
 def _low_memory_never_ends(original: Any) -> Any:
     return 0

@@ -1,4 +1,4 @@
-"""The leader's enforcement of the memory limit (docs/sizing.md: Memory).
+"""The leader's proposals about the memory limit (docs/sizing.md: Memory).
 
 Every member holds the whole state, so the smallest limit applies. It includes the members that are
 down, which could otherwise not catch up when they return.
@@ -6,7 +6,7 @@ down, which could otherwise not catch up when they return.
 
 from __future__ import annotations
 
-from raftd.jobs.capacity import restrictions, sizes
+from raftd.jobs.capacity import memory_and_disk_limits, sizes
 from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.jobs.machine import StateMachine
 from raftd.node.monitoring.memory_use import is_near_limit
@@ -33,7 +33,7 @@ def find_memory_change(
     if not is_near_limit(estimate_shared_bytes(machine), limit.size_bytes, machine.is_memory_low):
         return LowMemory(False) if machine.is_memory_low else None
     if not machine.is_memory_low:
-        return restrictions.restrict_growth(machine, limit.size_bytes)
+        return memory_and_disk_limits.restrict_growth(machine, limit.size_bytes)
     max_bytes, finished = int(limit.size_bytes * _RETAINED), machine.policies.finished
     keys = _count_excess(len(machine.keys.used), machine.keys.bytes, max_bytes)
     result_bytes = len(finished.jobs) * sizes.RESULT + finished.bytes
