@@ -205,7 +205,8 @@ if __name__ == "__main__":
     import raftd.daemon.process
     import raftd.pki.certificate_loader
     import raftd.server.runtime.log_format
-    import raftd.server.tls
+    import raftd.server.tls.endpoint
+    import raftd.server.tls.listener
     import raftd.tap  # noqa: F401
     from raftd.backups import encryption
     from raftd.cli.main import main

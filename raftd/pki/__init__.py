@@ -3,7 +3,7 @@
 A cluster trusts the certificate authorities in its configuration. A node's certificate names the
 cluster and the node in a URI, so a node proves its identity to its peers independently of its
 address. The package has two users: `raftd tls` issues and revokes certificates, and a running node
-loads and verifies them. The connections themselves are in `raftd/server/tls.py`.
+loads and verifies them. The connections themselves are in `raftd/server/tls`.
 
 Invariants:
 

@@ -23,7 +23,7 @@ Read the files in this order:
 1. `context.py`, `connection.py`, `client_limits.py` and `reply_budget.py`: the state and behavior
    that the client listeners share.
 2. `line.py`, `native/` and `peer/`: the line, client and peer listeners.
-3. `network.py`, `tls.py`, `secure_transport.py` and `auth/`: ports, encryption and authentication.
+3. `network.py`, `tls/` and `auth/`: ports, encryption and authentication.
 4. `stats.py`, `health.py`, `event_reporter.py` and `history_service.py`: information for operators.
 5. `membership/` and `runtime/`: joining a cluster, and the operating system.
 """

@@ -24,7 +24,7 @@ from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.server.line import LineServerFactory
 from raftd.server.runtime.sockets import unsent
-from raftd.server.tls import SecureListener
+from raftd.server.tls.listener import SecureListener
 from raftd.wire import client as w
 from tests.server import harness
 from tests.server.harness import Client, Listeners, get, put

@@ -18,7 +18,7 @@ from raftd.pki import certificate_loader as certificates_module
 from raftd.pki.authority import new_authority, new_client, new_node, save
 from raftd.pki.certificate_loader import MAX_SESSIONS, Certificates
 from raftd.server.runtime.sockets import unsent
-from raftd.server.secure_transport import SecureTransport
+from raftd.server.tls.transport import SecureTransport
 from tests.server.harness import MemoryTransport
 
 

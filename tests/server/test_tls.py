@@ -34,7 +34,8 @@ from raftd.pki.authority import (
 )
 from raftd.pki.certificate_loader import Certificates
 from raftd.server.client_limits import ConnectionLimiter
-from raftd.server.tls import MAX_HANDSHAKES, MAX_PEER_HANDSHAKES, SecureListener, find_remote_uris
+from raftd.server.tls.listener import MAX_HANDSHAKES, MAX_PEER_HANDSHAKES, SecureListener
+from raftd.server.tls.transport import find_remote_uris
 from tests.server.harness import MemoryTransport
 
 # TLS would fail with a later version of pyOpenSSL or cryptography that removes a deprecated

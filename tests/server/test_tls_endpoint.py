@@ -7,7 +7,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.protocol import Factory
 
 from raftd.config import TlsMode
-from raftd.server.tls import SecureEndpoint
+from raftd.server.tls.endpoint import SecureEndpoint
 
 
 def test_tls_is_used_again_after_peer_was_unreachable():

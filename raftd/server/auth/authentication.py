@@ -108,7 +108,7 @@ class Authentication:
         """
         if not is_secure(transport):
             return None
-        from raftd.server.tls import find_remote_name, find_remote_uris
+        from raftd.server.tls.transport import find_remote_name, find_remote_uris
 
         uris = find_remote_uris(transport) or frozenset()
         node = find_node(self._cluster, uris)

@@ -94,7 +94,7 @@ class JoinProtocol(Protocol):
         if self._timeout.active():
             self._timeout.cancel()
         if is_secure(self.transport):
-            from raftd.server.tls import describe_tls_failure
+            from raftd.server.tls.transport import describe_tls_failure
 
             self.closed.callback(describe_tls_failure(reason, self.transport))
         else:

@@ -185,7 +185,7 @@ class PeerProtocol(Protocol):
             if timer is not None and timer.active():
                 timer.cancel()
         if is_secure(self.transport):
-            from raftd.server.tls import describe_tls_failure
+            from raftd.server.tls.transport import describe_tls_failure
 
             text = describe_tls_failure(reason, self.transport)
             if was_greeting and not reason.check(ConnectionDone, ConnectionLost):

@@ -41,7 +41,9 @@ def test_invalid_settings_are_rejected(changes, text):
 
 
 def test_certificate_covers_later_ids_only_with_auto_membership(monkeypatch):
-    monkeypatch.setattr("raftd.server.tls.find_remote_uris", lambda _: {node_uri("sim", 2)})
+    monkeypatch.setattr(
+        "raftd.server.tls.transport.find_remote_uris", lambda _: {node_uri("sim", 2)}
+    )
     transport = SimpleNamespace(is_secure=True)
     for config, ids in [(CONFIG, [2, 102]), (replace(CONFIG, auto_membership=None), [2])]:
         assert [

@@ -1,63 +1,33 @@
-"""TLS for all listeners.
+"""TLS for all listeners, and plain text on the same port in `accept` mode.
 
 A connection is passed to its listener's protocol only after the handshake.
 """
 
 from __future__ import annotations
 
-import re
-import ssl
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
 
 from twisted.internet import interfaces
-from twisted.internet.defer import Deferred
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger
-from twisted.protocols.policies import WrappingFactory
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from raftd.common.clock import Clock
 from raftd.config import TlsMode
 from raftd.limits import HELLO_TIMEOUT_S
-from raftd.pki.certificate_loader import Context, find_common_name, find_uris
+from raftd.pki.certificate_loader import Context
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.runtime.sockets import is_tls_handshake
-from raftd.server.secure_transport import SecureTransport
+from raftd.server.tls.transport import TlsFactory, describe_tls_failure
 
 #: Maximum number of unfinished TLS handshakes per listener. If there are more, the oldest
 #: connection is closed. Client connections also count toward the client limit. The peer listener
 #: can temporarily have twice as many, while connections are closing.
 MAX_HANDSHAKES = 256
 MAX_PEER_HANDSHAKES = 32
-
-
-def find_remote_uris(transport: Any) -> frozenset[str] | None:
-    """Return the URIs in the remote certificate, or None without TLS. The set is empty if the
-    remote side has no certificate."""
-    if not isinstance(transport, SecureTransport):
-        return None
-    return frozenset(find_uris(transport.certificate) if transport.certificate else ())
-
-
-def find_remote_name(transport: Any) -> str:
-    """Return the common name in the remote certificate, or ""."""
-    return find_common_name(transport.certificate) if transport.certificate else ""
-
-
-class _TlsFactory(WrappingFactory):
-    """Creates connections with the current context, which changes with the certificates."""
-
-    noisy = False
-
-    def __init__(self, context: Callable[[], Context], factory: Any) -> None:
-        super().__init__(factory)
-        self._context = context
-
-    def buildProtocol(self, addr: Any) -> SecureTransport:
-        return SecureTransport(self, self.wrappedFactory.buildProtocol(addr), self._context())
 
 
 @implementer(interfaces.IHandshakeListener)
@@ -92,36 +62,6 @@ class _HandshakeFactory(Factory):
 
     def buildProtocol(self, addr: object) -> _ServerHandshake:
         return _ServerHandshake(self._listener, addr)
-
-
-_UNTRUSTED = "the peer does not trust this node's certificate: "
-#: Maps OpenSSL errors to user-facing messages.
-_MESSAGES = {
-    "peer did not return a certificate": "the peer sent no certificate",
-    "wrong version number": "the peer is using plain text or an unsupported TLS version",
-    "http request": "the peer is using plain text",
-    "unsupported protocol": "the peer's TLS version is too old",
-    "no shared cipher": "the peer supports none of the required ciphers",
-    "tlsv1 alert unknown ca": f"{_UNTRUSTED}unknown certificate authority",
-    "sslv3 alert bad certificate": f"{_UNTRUSTED}the host name does not match",
-    "sslv3 alert certificate expired": f"{_UNTRUSTED}certificate expired",
-    "sslv3 alert certificate revoked": f"{_UNTRUSTED}certificate revoked",
-    "tlsv13 alert certificate required": "the peer requires a certificate from this node",
-}
-# Newer versions of OpenSSL use a different prefix.
-_MESSAGES |= {name.replace("sslv3", "ssl/tls"): text for name, text in _MESSAGES.items()}
-
-
-def describe_tls_failure(reason: Failure, transport: Any = None) -> str:
-    """Return the reason why a TLS connection was lost."""
-    verify_error = getattr(transport, "verify_error", "")
-    if verify_error:
-        return f"the peer is not trusted: {verify_error}"
-    if not isinstance(reason.value, ssl.SSLError):
-        return str(reason.getErrorMessage())
-    # The format is "[LIBRARY: REASON] text (_ssl.c:LINE)". `reason` is not always set.
-    text = re.sub(r"^\[.*?\] | \(_ssl\.c:\d+\)$", "", str(reason.value))
-    return _MESSAGES.get(text, text)
 
 
 class _TlsDetector(Protocol):
@@ -190,7 +130,7 @@ class SecureListener(Factory):
         self._mode = mode
         self._clock = clock
         self._limiter = limiter
-        self._tls = _TlsFactory(context, _HandshakeFactory(self))
+        self._tls = TlsFactory(context, _HandshakeFactory(self))
         #: Timers for connections whose handshake is in progress, oldest first.
         self._timeouts: OrderedDict[Any, Any] = OrderedDict()
         self._is_for_peers = name == "peer"
@@ -281,44 +221,3 @@ class SecureListener(Factory):
                 name=self.name,
                 reason=reason,
             )
-
-
-@implementer(interfaces.IStreamClientEndpoint)
-class SecureEndpoint:
-    """A TLS client endpoint. In `accept` mode, it switches between TLS and plain text after each
-    failed handshake.
-
-    `successes` returns the number of successful connections to the node.
-    """
-
-    def __init__(
-        self,
-        endpoint: Any,
-        context: Callable[[], Context],
-        mode: TlsMode,
-        successes: Callable[[], int],
-    ) -> None:
-        self._endpoint = endpoint
-        self._context = context
-        self._mode = mode
-        self._successes = successes
-        self._succeeded = 0
-        self._use_tls_next = True
-
-    def connect(self, protocol_factory: Any) -> Deferred[Any]:
-        has_worked = self._successes() > self._succeeded
-        self._succeeded = self._successes()
-        use_tls = self._mode is TlsMode.REQUIRED or has_worked or self._use_tls_next
-        self._use_tls_next = not use_tls
-        connected: Deferred[Any]
-
-        def unreachable(failure: Failure) -> Failure:
-            self._use_tls_next = use_tls  # the failure is unrelated to TLS, so retry the same mode
-            return failure
-
-        if not use_tls:
-            connected = self._endpoint.connect(protocol_factory)
-        else:
-            connected = self._endpoint.connect(_TlsFactory(self._context, protocol_factory))
-            connected.addCallback(lambda transport: transport.wrappedProtocol)
-        return connected.addErrback(unreachable)

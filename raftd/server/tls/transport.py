@@ -6,8 +6,9 @@ pyOpenSSL.
 
 from __future__ import annotations
 
+import re
 import ssl
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -15,14 +16,31 @@ from cryptography import x509
 from twisted.internet.interfaces import IHandshakeListener
 from twisted.internet.main import CONNECTION_LOST
 from twisted.internet.protocol import connectionDone
-from twisted.protocols.policies import ProtocolWrapper
+from twisted.protocols.policies import ProtocolWrapper, WrappingFactory
 from twisted.python.failure import Failure
 
-from raftd.pki.certificate_loader import Context, describe_verify_error
+from raftd.pki.certificate_loader import Context, describe_verify_error, find_common_name, find_uris
 from raftd.server.runtime.sockets import unsent
 
 #: The maximum plain text size of a TLS record.
 _RECORD_BYTES = 16 << 10
+
+_UNTRUSTED = "the peer does not trust this node's certificate: "
+#: Maps OpenSSL errors to user-facing messages.
+_MESSAGES = {
+    "peer did not return a certificate": "the peer sent no certificate",
+    "wrong version number": "the peer is using plain text or an unsupported TLS version",
+    "http request": "the peer is using plain text",
+    "unsupported protocol": "the peer's TLS version is too old",
+    "no shared cipher": "the peer supports none of the required ciphers",
+    "tlsv1 alert unknown ca": f"{_UNTRUSTED}unknown certificate authority",
+    "sslv3 alert bad certificate": f"{_UNTRUSTED}the host name does not match",
+    "sslv3 alert certificate expired": f"{_UNTRUSTED}certificate expired",
+    "sslv3 alert certificate revoked": f"{_UNTRUSTED}certificate revoked",
+    "tlsv13 alert certificate required": "the peer requires a certificate from this node",
+}
+# Newer versions of OpenSSL use a different prefix.
+_MESSAGES |= {name.replace("sslv3", "ssl/tls"): text for name, text in _MESSAGES.items()}
 
 
 class SecureTransport(ProtocolWrapper):
@@ -197,3 +215,41 @@ class SecureTransport(ProtocolWrapper):
         self._has_ended, self.connected = True, False
         reason, self._reason = self._reason or reason, None
         super().connectionLost(reason)
+
+
+class TlsFactory(WrappingFactory):
+    """Creates connections with the current context, which changes with the certificates."""
+
+    noisy = False
+
+    def __init__(self, context: Callable[[], Context], factory: Any) -> None:
+        super().__init__(factory)
+        self._context = context
+
+    def buildProtocol(self, addr: Any) -> SecureTransport:
+        return SecureTransport(self, self.wrappedFactory.buildProtocol(addr), self._context())
+
+
+def find_remote_uris(transport: Any) -> frozenset[str] | None:
+    """Return the URIs in the remote certificate, or None without TLS. The set is empty if the
+    remote side has no certificate."""
+    if not isinstance(transport, SecureTransport):
+        return None
+    return frozenset(find_uris(transport.certificate) if transport.certificate else ())
+
+
+def find_remote_name(transport: Any) -> str:
+    """Return the common name in the remote certificate, or ""."""
+    return find_common_name(transport.certificate) if transport.certificate else ""
+
+
+def describe_tls_failure(reason: Failure, transport: Any = None) -> str:
+    """Return the reason why a TLS connection was lost."""
+    verify_error = getattr(transport, "verify_error", "")
+    if verify_error:
+        return f"the peer is not trusted: {verify_error}"
+    if not isinstance(reason.value, ssl.SSLError):
+        return str(reason.getErrorMessage())
+    # The format is "[LIBRARY: REASON] text (_ssl.c:LINE)". `reason` is not always set.
+    text = re.sub(r"^\[.*?\] | \(_ssl\.c:\d+\)$", "", str(reason.value))
+    return _MESSAGES.get(text, text)
