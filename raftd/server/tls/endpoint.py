@@ -1,0 +1,66 @@
+"""TLS for outgoing connections to other nodes."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet import interfaces
+from twisted.internet.defer import Deferred
+from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.logger import Logger
+from twisted.protocols.policies import WrappingFactory
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from raftd.common.clock import Clock
+from raftd.config import TlsMode
+from raftd.limits import HELLO_TIMEOUT_S
+from raftd.pki.certificate_loader import Context, find_common_name, find_uris
+from raftd.server.client_limits import ConnectionLimiter
+from raftd.server.runtime.sockets import is_tls_handshake
+from raftd.server.tls.transport import TlsFactory, describe_tls_failure
+
+
+@implementer(interfaces.IStreamClientEndpoint)
+class SecureEndpoint:
+    """A TLS client endpoint. In `accept` mode, it switches between TLS and plain text after each
+    failed handshake.
+
+    `successes` returns the number of successful connections to the node.
+    """
+
+    def __init__(
+        self,
+        endpoint: Any,
+        context: Callable[[], Context],
+        mode: TlsMode,
+        successes: Callable[[], int],
+    ) -> None:
+        self._endpoint = endpoint
+        self._context = context
+        self._mode = mode
+        self._successes = successes
+        self._succeeded = 0
+        self._use_tls_next = True
+
+    def connect(self, protocol_factory: Any) -> Deferred[Any]:
+        has_worked = self._successes() > self._succeeded
+        self._succeeded = self._successes()
+        use_tls = self._mode is TlsMode.REQUIRED or has_worked or self._use_tls_next
+        self._use_tls_next = not use_tls
+        connected: Deferred[Any]
+
+        def unreachable(failure: Failure) -> Failure:
+            self._use_tls_next = use_tls  # the failure is unrelated to TLS, so retry the same mode
+            return failure
+
+        if not use_tls:
+            connected = self._endpoint.connect(protocol_factory)
+        else:
+            connected = self._endpoint.connect(TlsFactory(self._context, protocol_factory))
+            connected.addCallback(lambda transport: transport.wrappedProtocol)
+        return connected.addErrback(unreachable)
