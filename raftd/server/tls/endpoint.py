@@ -2,27 +2,17 @@
 
 from __future__ import annotations
 
-import re
-import ssl
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
 
 from twisted.internet import interfaces
 from twisted.internet.defer import Deferred
-from twisted.internet.protocol import Factory, Protocol, connectionDone
-from twisted.logger import Logger
-from twisted.protocols.policies import WrappingFactory
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from raftd.common.clock import Clock
 from raftd.config import TlsMode
-from raftd.limits import HELLO_TIMEOUT_S
-from raftd.pki.certificate_loader import Context, find_common_name, find_uris
-from raftd.server.client_limits import ConnectionLimiter
-from raftd.server.runtime.sockets import is_tls_handshake
-from raftd.server.tls.transport import TlsFactory, describe_tls_failure
+from raftd.pki.certificate_loader import Context
+from raftd.server.tls.transport import TlsFactory
 
 
 @implementer(interfaces.IStreamClientEndpoint)
