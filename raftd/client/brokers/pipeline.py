@@ -1,7 +1,7 @@
 """The sending of a chord's header, whose messages do not wait for each other's commits.
 
 The sender of a chord needs only to know that all members are stored, or that one is not. Celery
-tells the result backend when the header begins and when only its last member is left. In between,
+calls the result backend when the header begins and when only its last member is left. In between,
 the channel passes the members to a `Pipeline`.
 """
 

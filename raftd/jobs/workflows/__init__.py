@@ -7,6 +7,7 @@ The functions here never dispatch a job, because they run in the middle of other
 set a timer or list the tube in `Workflows.unblocked`, and the end of the entry does the rest.
 
 Read `raftd/jobs/model/group.py` and `tables.py` first, then `groups.py` and
-`parents_and_replacements.py`. The operations are in `raftd/jobs/handlers`: `puts.py`,
-`unique_puts.py`, `successors.py` and `parent_closing.py`.
+`parents_and_replacements.py`. The operations are in `raftd/jobs/handlers/puts.py`,
+`raftd/jobs/handlers/unique_puts.py`, `raftd/jobs/handlers/successors.py` and
+`raftd/jobs/handlers/parent_closing.py`.
 """

@@ -333,7 +333,7 @@ class _HandBackCheck:
         for session, _, operation in model.applied_requests[self._checked_requests :]:
             self._request_applied(session, *operation)
         self._checked_requests = len(model.applied_requests)
-        # A client that has lost the right to work is not told which jobs were in transit.
+        # A client that has lost the right to work receives no list of the jobs in transit.
         for key in served if not model.users else ():
             if (hand_back := self._by_new.get(key)) is not None:
                 owed = self._owed[key[0]] & self._pushed[key[0], hand_back.former_id]
