@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+import time
 import tracemalloc
 
 import pytest
@@ -156,6 +157,10 @@ FILLS = {
 def measure(make):
     """Return the object that `make` returns and its size, with the allocator's rounding."""
     gc.collect()  # objects that are taken from a free list would not be traced
+    # tracemalloc also counts the allocations of other threads, so do not let them run.
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(60)
+    time.sleep(0.02)  # a thread that already waits for the GIL still uses the old interval
     tracemalloc.start()
     try:
         made = make()
@@ -163,6 +168,7 @@ def measure(make):
         traces = tracemalloc.take_snapshot().traces
     finally:
         tracemalloc.stop()
+        sys.setswitchinterval(interval_s)
     return made, sum(-(-trace.size // 16) * 16 for trace in traces)
 
 
