@@ -122,9 +122,9 @@ class RequestVote(_Message, frozen=True, tag=3):
 class RequestVoteReply(_Message, frozen=True, tag=4):
     """Reply to a RequestVote.
 
-    `uncertain` is true if the voter has an uncertain log tail (see `quorum.py`). `clock_ms` is the
-    voter's estimate of log time, or None if it has received none since it started. `wall_ms` is log
-    time derived from its system clocks.
+    `uncertain` is true if the voter has an uncertain log tail (see `election.py`). `clock_ms` is
+    the voter's estimate of log time, or None if it has received none since it started. `wall_ms` is
+    log time derived from its system clocks.
     """
 
     granted: bool

@@ -23,7 +23,7 @@ class HardState(msgspec.Struct, frozen=True):
     the vote of another term, and the node could vote twice.
 
     `voted_for` is 0 if the node has not voted. `uncertain` marks an uncertain log tail (see
-    `quorum.py`).
+    `election.py`).
     """
 
     term: int = 0

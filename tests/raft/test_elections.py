@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.raft.election import Tally
 from raftd.raft.logtime import LogClock
 from raftd.raft.messages import (
     AppendEntries,
@@ -14,7 +15,7 @@ from raftd.raft.messages import (
     RequestVote,
     RequestVoteReply,
 )
-from raftd.raft.quorum import Tally, majority_value
+from raftd.raft.quorum import majority_value
 from raftd.raft.ready import HardState, Role
 from raftd.raft.state import RaftConfig
 from tests.raft.harness import (

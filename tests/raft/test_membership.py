@@ -12,6 +12,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.node.peers.admission import Admission
 from raftd.raft import membership
 from raftd.raft.admin_results import AdminOutcome
+from raftd.raft.election import Tally
 from raftd.raft.membership import Membership, add_learner, leave_joint, promote, remove
 from raftd.raft.messages import (
     AppendEntries,
@@ -25,7 +26,7 @@ from raftd.raft.messages import (
     RequestVote,
     RequestVoteReply,
 )
-from raftd.raft.quorum import Tally, has_majority, majority_value
+from raftd.raft.quorum import has_majority, majority_value
 from raftd.raft.ready import HardState, Role
 from raftd.storage.vote import Identity
 from raftd.wire.peer import Hello, RefusalCode

@@ -77,7 +77,7 @@ class Positions:
             self.received(hello.node, Position(hello.started_us, hello.incarnation, 0))
         known = self.known.get(hello.node)
         if known is not None and hello.uncertain and hello.last_index < known.index:
-            # The node knows of this loss, and its vote is restricted (`raft/quorum.py`).
+            # The node knows of this loss, and its vote is restricted (`raft/election.py`).
             self.known[hello.node] = replace(known, index=hello.last_index)
 
     def received(self, node: int, position: Position) -> None:
