@@ -244,7 +244,7 @@ class Fail(_Operation, frozen=True, tag=8):
     """Release jobs after a failed attempt, and store `error` and `traceback` with them.
 
     With `unless_backoff` (since feature level 4), the policy's backoff overrides `delay_ms`.
-    With `default_backoff` (ignored before feature level 7), `policy.DEFAULT_BACKOFF` applies if
+    With `default_backoff` (ignored before feature level 7), `retries.DEFAULT_BACKOFF` applies if
     neither `delay_ms` nor the policy specifies a delay.
     """
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Annotated, Literal
-from zlib import crc32
 
 import msgspec
 
@@ -12,9 +11,6 @@ from raftd.schema.levels import Since
 
 #: Maximum length of a chain of dead letter tubes. A cycle would move jobs forever.
 MAX_DEAD_LETTER_CHAIN = 8
-#: Maximum retry jitter, in thousandths of the delay. It spreads out the retries of jobs that failed
-#: together.
-_JITTER = 100
 #: Unit of the backoff factor.
 THOUSANDTHS = 1_000
 
@@ -57,27 +53,9 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     is_ordered: Annotated[bool, Since(8)] = False
     holds_on_dead: Annotated[bool, Since(8)] = False
 
-    def delay_ms(self, job: int, attempts: int) -> int:
-        """Return the deterministic retry delay for `job` after `attempts` failures."""
-        if not self.backoff_ms:
-            return 0
-        if self.backoff_factor:
-            delay = self.backoff_ms[0]
-            for _ in range(attempts - 1):
-                if delay >= self.backoff_max_ms:
-                    break
-                delay = delay * self.backoff_factor // THOUSANDTHS
-            delay = min(delay, self.backoff_max_ms)
-        else:
-            delay = self.backoff_ms[min(attempts, len(self.backoff_ms)) - 1]
-        jitter = crc32(b"%d %d" % (job, attempts)) % (2 * _JITTER + 1) - _JITTER
-        return delay + delay * jitter // THOUSANDTHS
-
 
 #: Default settings for a tube without a policy.
 NO_POLICY = Policy()
-#: Retry delays that keep a worker from spinning on a failing job.
-DEFAULT_BACKOFF = Policy(backoff_ms=(100,), backoff_factor=2 * THOUSANDTHS, backoff_max_ms=10_000)
 
 
 class PolicyChange(

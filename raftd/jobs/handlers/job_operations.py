@@ -22,7 +22,6 @@ from raftd.limits import MAX_KICKED_JOBS
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.levels import BACKOFF_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
-from raftd.schema.policy import DEFAULT_BACKOFF
 from raftd.schema.users import Right
 
 _DELETED = JobEventKind.DELETED  # avoids a slow enum lookup
@@ -140,7 +139,8 @@ def fail(
     if policy is not None and policy.backoff_ms:
         delay_ms = 0 if unless_backoff else delay_ms
     elif default_backoff and not delay_ms and queue.level >= BACKOFF_LEVEL:
-        delay_ms = DEFAULT_BACKOFF.delay_ms(id, records.failed_attempts(queue, job))
+        failures = records.failed_attempts(queue, job)
+        delay_ms = retries.backoff_ms(retries.DEFAULT_BACKOFF, id, failures)
     queue.edit_activity(job).delay_ms = delay_ms
     _store_failure(queue, job, error, traceback)
     retries.job_failed(queue, job, delay_ms, JobEventKind.FAILED, session.key)

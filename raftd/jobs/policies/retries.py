@@ -2,13 +2,38 @@
 
 from __future__ import annotations
 
+from zlib import crc32
+
 from raftd.jobs import placement, reservations
 from raftd.jobs.model.job import Job, SessionKey
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import job_expiry, overflow_and_dead_letters, records, removal
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import parents_and_replacements
-from raftd.schema.policy import DeadReason
+from raftd.schema.policy import THOUSANDTHS, DeadReason, Policy
+
+#: Maximum retry jitter, in thousandths of the delay. It spreads out the retries of jobs that failed
+#: together.
+_JITTER = 100
+#: Retry delays that keep a worker from spinning on a failing job.
+DEFAULT_BACKOFF = Policy(backoff_ms=(100,), backoff_factor=2 * THOUSANDTHS, backoff_max_ms=10_000)
+
+
+def backoff_ms(policy: Policy, job: int, attempts: int) -> int:
+    """Return the deterministic retry delay for `job` after `attempts` failures."""
+    if not policy.backoff_ms:
+        return 0
+    if policy.backoff_factor:
+        delay = policy.backoff_ms[0]
+        for _ in range(attempts - 1):
+            if delay >= policy.backoff_max_ms:
+                break
+            delay = delay * policy.backoff_factor // THOUSANDTHS
+        delay = min(delay, policy.backoff_max_ms)
+    else:
+        delay = policy.backoff_ms[min(attempts, len(policy.backoff_ms)) - 1]
+    jitter = crc32(b"%d %d" % (job, attempts)) % (2 * _JITTER + 1) - _JITTER
+    return delay + delay * jitter // THOUSANDTHS
 
 
 def job_failed(
@@ -29,7 +54,8 @@ def job_failed(
         if policy.max_attempts and attempts >= policy.max_attempts:
             last_attempt_failed(queue, job, "attempts", event, session)
             return
-        queue.edit_activity(job).delay_ms = delay_ms = delay_ms or policy.delay_ms(job.id, attempts)
+        delay_ms = delay_ms or backoff_ms(policy, job.id, attempts)
+        queue.edit_activity(job).delay_ms = delay_ms
     requeue(queue, job, delay_ms, event, session)
 
 

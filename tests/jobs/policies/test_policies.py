@@ -14,6 +14,7 @@ from raftd.jobs.model.job import JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import overflow_and_dead_letters
 from raftd.jobs.policies.retained_results import MAX_EVICTIONS, FinishedJob, FinishedJobs
+from raftd.jobs.policies.retries import backoff_ms
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.jobs.step_budget import COSTS
@@ -219,7 +220,7 @@ def test_backoff_with_a_list_of_delays_and_jitter():
 
 def test_backoff_with_a_factor():
     policy = Policy(backoff_ms=(1_000,), backoff_factor=2_000, backoff_max_ms=10_000)
-    delays = [policy.delay_ms(1, attempts) for attempts in (1, 2, 3, 4, 5, 1_000_000_000)]
+    delays = [backoff_ms(policy, 1, attempts) for attempts in (1, 2, 3, 4, 5, 1_000_000_000)]
     for delay, wanted in zip(delays, (1_000, 2_000, 4_000, 8_000, 10_000, 10_000), strict=True):
         assert 0.9 * wanted <= delay <= 1.1 * wanted
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.handlers import job_operations, operation_table, schedules
+from raftd.jobs.handlers import operation_table, schedules
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import (
@@ -58,14 +58,14 @@ def _attempts_not_reset_by_a_kick(original: Any) -> Any:
     return job_kicked
 
 
-@mutant("backoff of the next attempt used", Policy, "delay_ms", seed=8)
+@mutant("backoff of the next attempt used", retries, "backoff_ms", seed=8)
 def _backoff_of_the_next_attempt_used(original: Any) -> Any:
-    return lambda self, job, attempts: original(self, job, attempts + 1)
+    return lambda policy, job, attempts: original(policy, job, attempts + 1)
 
 
 @mutant(
     "default backoff does not grow",
-    job_operations,
+    retries,
     "DEFAULT_BACKOFF",
     focus=Focus({"session put": 10, "session reserve": 250, "session finish": 250}),
 )
