@@ -181,13 +181,8 @@ class LeaderProposals:
             self._propose_once(change, machine.level)
 
     def _propose_level(self, machine: StateMachine) -> None:
-        """Raise the cluster's feature level to the highest level that all members support.
-
-        All members must have connected. The level never decreases.
-        """
-        members = self._raft.membership.members
-        level = min([self._config.level, *map(self._levels.find, members)])
-        if level > machine.level:
+        """Raise the cluster's feature level if all members allow it. It never decreases."""
+        if (level := self._levels.find_common()) > machine.level:
             self._propose_once(Features(level))
 
     def _propose_once(

@@ -44,6 +44,12 @@ class FeatureLevels:
         """Return the feature level of a node, or 0 if it has not connected."""
         return self._levels.get(node, 0)
 
+    def find_common(self) -> int:
+        """Return the level to which the leader raises the cluster: the highest that all members
+        support, or 0 until all have connected."""
+        members = self._node.raft.membership.members
+        return min([self._node.config.level, *map(self.find, members)])
+
     def wait(self, level: int, on_known: Callable[[], None]) -> None:
         """Call `on_known` once it is known whether the cluster supports `level`.
 
