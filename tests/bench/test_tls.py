@@ -53,5 +53,6 @@ def test_one_read_returns_all_records(connected):
 def test_handshake_ends_if_the_server_closes_the_connection(connected):
     files, _, client, server = connected
     server.shutdown(socket.SHUT_WR)
-    with pytest.raises(ssl.SSLEOFError):
+    # Early releases of Python 3.11 report an unexpected end like a regular one.
+    with pytest.raises((ssl.SSLEOFError, ssl.SSLZeroReturnError)):
         TlsSocket(client, files)
