@@ -14,7 +14,8 @@ from msgspec import Meta, Raw, Struct
 
 from raftd.errors import UNDECODABLE
 from raftd.limits import ENDLESS_PAUSE_MS, MAX_JOB_BYTES_CEILING
-from raftd.wire.policy_document import PolicyDocument, TubeName, convert, to_policy
+from raftd.wire.policy_document import PolicyDocument, convert, to_policy
+from raftd.wire.tube_names import TubeName
 
 #: Maximum size of a line in bytes. It holds the largest job in base64, with all other fields.
 MAX_LINE_BYTES = MAX_JOB_BYTES_CEILING * 3 // 2

@@ -21,7 +21,7 @@ from raftd.web.http.routing import BadRequest, read_query, route
 from raftd.web.http.site import HttpRequest
 from raftd.web.http.sse import Subscriber, check_stream_request, encode_event
 from raftd.web.v1 import types as s
-from raftd.wire.policy_document import TubeName
+from raftd.wire.tube_names import TubeName
 
 #: The maximum number of streams.
 MAX_EVENT_STREAMS = 256

@@ -43,7 +43,7 @@ from raftd.web.http.routing import (
 )
 from raftd.web.http.site import HttpRequest
 from raftd.web.v1.types import DEFAULT_PRIORITY, DEFAULT_TTR_MS
-from raftd.wire.policy_document import TubeName
+from raftd.wire.tube_names import TubeName
 
 #: The deadline for a reply, in seconds. Clients time out after one second.
 TOPIC_TIMEOUT_S = 0.85

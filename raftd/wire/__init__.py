@@ -18,5 +18,5 @@ Read the files in this order:
 2. `frames.py`, `client/` and `validation.py`: the client protocol and its validation. `legacy.py`
    supports older clients, and `unknown_fields.py` supports newer nodes.
 3. `peer.py` and `join.py`: the messages between nodes.
-4. `policy_document.py` and `schedule_document.py`: the formats that users write.
+4. `tube_names.py`, `policy_document.py` and `schedule_document.py`: the formats that users write.
 """

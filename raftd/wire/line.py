@@ -16,11 +16,10 @@ import msgspec
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.wire.buffer import Buffer
+from raftd.wire.tube_names import ENCODED_TUBE_NAME, MAX_TUBE_NAME_BYTES
 
 #: Maximum length of a line including its CRLF, in bytes (beanstalkd's LINE_BUF_SIZE).
 MAX_LINE_BYTES = 224
-#: Maximum length of a tube name in bytes (beanstalkd's MAX_TUBE_NAME_LEN without the NUL).
-MAX_TUBE_NAME_BYTES = 200
 
 BAD_FORMAT = b"BAD_FORMAT\r\n"
 UNKNOWN_COMMAND = b"UNKNOWN_COMMAND\r\n"
@@ -35,9 +34,8 @@ AUTHORIZED = b"AUTHORIZED\r\n"
 _U32 = 0xFFFF_FFFF
 _U64 = 0xFFFF_FFFF_FFFF_FFFF
 _MAX_TIMEOUT_S = 0x7FFF_FFFF
-_TUBE = re.compile(rb"[A-Za-z0-9+/;.$_()][A-Za-z0-9\-+/;.$_()]{0,%d}" % (MAX_TUBE_NAME_BYTES - 1))
 _LAX_NUMBER = re.compile(rb"[ \t\n\v\f\r]*[+-]?([0-9]+)")
-_PAUSE = re.compile(rb" *(%b) +([0-9]+)" % _TUBE.pattern)
+_PAUSE = re.compile(rb" *(%b) +([0-9]+)" % ENCODED_TUBE_NAME.pattern)
 _AUTH = re.compile(rb"([!-~]+) +([!-~]+)")
 _PUT = re.compile(rb" *([0-9]+) +([0-9]+) +([0-9]+) +([0-9]+)")
 #: The usual format of a put. Numbers of up to nine digits are always in range.
@@ -66,11 +64,6 @@ class PutHeader(NamedTuple):
     size: int
 
 
-def is_tube_name(name: str) -> bool:
-    """Return whether `name` is 1 to 200 letters, digits or `-+/;.$_()`, with no leading hyphen."""
-    return name.isascii() and _TUBE.fullmatch(name.encode()) is not None
-
-
 def _error(line: bytes) -> Request:
     return Request("error", (line,))
 
@@ -80,7 +73,7 @@ _Parser = Callable[[bytes], tuple[int | str, ...] | None]
 
 
 def _parse_tube(rest: bytes) -> tuple[str] | None:
-    return (rest.decode(),) if _TUBE.fullmatch(rest) else None
+    return (rest.decode(),) if ENCODED_TUBE_NAME.fullmatch(rest) else None
 
 
 def _numbers(*maxima: int) -> _Parser:

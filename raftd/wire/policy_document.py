@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from raftd.errors import describe_value
 from raftd.schema.policy import THOUSANDTHS, OnExpire, Overflow, Policy
-from raftd.wire.line import is_tube_name
+from raftd.wire.tube_names import TUBE_NAME, TubeName, is_tube_name
 
 _U32 = 0xFFFF_FFFF
 _MAX_MS = _U32 * 1000
@@ -24,12 +24,6 @@ _MIN_FACTOR, _MAX_FACTOR = 1_100, 100_000
 _MAX_RATE = 1_000_000 * THOUSANDTHS
 _MAX_BURST = 1_000_000
 
-TUBE_NAME = "1 to 200 characters from A-Z a-z 0-9 - + / ; . $ _ ( ) without a leading -"
-TubeName = Annotated[
-    str,
-    # (?!\n): $ also matches before a newline at the end
-    Meta(pattern=r"^[A-Za-z0-9+/;.$_()][A-Za-z0-9+/;.$_()\-]{0,199}$(?!\n)", description=TUBE_NAME),
-]
 _Seconds = Annotated[float, Meta(ge=0.001, le=_U32)]
 _Delay = Annotated[float, Meta(ge=0, le=_U32)]
 

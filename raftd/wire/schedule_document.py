@@ -19,7 +19,8 @@ from raftd.limits import (
 )
 from raftd.schema.operations import NewJob, Plan
 from raftd.wire.client import ScheduleInfo
-from raftd.wire.policy_document import TubeName, convert
+from raftd.wire.policy_document import convert
+from raftd.wire.tube_names import TubeName
 
 _Time = TypeVar("_Time")
 _U32 = 0xFFFF_FFFF

@@ -41,9 +41,9 @@ from raftd.limits import (
 from raftd.schema import operations, users
 from raftd.schema.policy import PolicyChange
 from raftd.wire.client import FindRequest
-from raftd.wire.line import is_tube_name
-from raftd.wire.policy_document import TUBE_NAME, find_policy_problem
+from raftd.wire.policy_document import find_policy_problem
 from raftd.wire.schedule_document import SCHEDULE_NAME, is_schedule_name
+from raftd.wire.tube_names import TUBE_NAME, is_tube_name
 
 #: Maximum number of changes to users in one command.
 MAX_CHANGES_PER_OPERATION = 100

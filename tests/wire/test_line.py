@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.schema import replies as r
-from raftd.wire.line import LineParser, Request, encode_reply, encode_stats, is_tube_name
+from raftd.wire.line import LineParser, Request, encode_reply, encode_stats
+from raftd.wire.tube_names import is_tube_name
 
 BAD = Request("error", (b"BAD_FORMAT\r\n",))
 UNKNOWN = Request("error", (b"UNKNOWN_COMMAND\r\n",))

@@ -25,14 +25,8 @@ from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_GROUPS_LISTED
 from raftd.schema.figures import Figures
 from raftd.schema.policy import forms_cycle
-from raftd.wire.line import is_tube_name
-from raftd.wire.policy_document import (
-    TUBE_NAME,
-    PolicyDocument,
-    parse_document,
-    to_document,
-    to_policy,
-)
+from raftd.wire.policy_document import PolicyDocument, parse_document, to_document, to_policy
+from raftd.wire.tube_names import TUBE_NAME, is_tube_name
 
 if TYPE_CHECKING:
     from raftd.client import GroupStats, Stats, TubePolicy

@@ -6,7 +6,7 @@ from hashlib import blake2b
 
 from raftd.limits import MAX_UNIQUE_KEY_LENGTH
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, find_tube_of_key
-from raftd.wire.line import is_tube_name
+from raftd.wire.tube_names import is_tube_name
 
 #: The delay of the store's jobs: a hundred years.
 NEVER_S = 100 * 365 * 86_400

@@ -22,7 +22,7 @@ from raftd.client.results import JobInfo
 from raftd.client.retry import Duration
 from raftd.limits import MAX_CREDIT, MAX_ERROR_LENGTH, MAX_PROGRESS_LENGTH, MAX_TRACEBACK_LENGTH
 from raftd.schema import operations
-from raftd.wire.line import is_tube_name
+from raftd.wire.tube_names import is_tube_name
 from raftd.wire.validation import INVALID_TUBE
 
 Body = bytes | str

@@ -34,7 +34,7 @@ from raftd.web.v1 import types as s
 from raftd.web.v1.cluster import Cluster, MemberView, cluster_view
 from raftd.web.v1.tube_listing import Rows, TubePage, TubeTable, parse_cursor
 from raftd.wire.peer import PeerStatusReply
-from raftd.wire.policy_document import TubeName
+from raftd.wire.tube_names import TubeName
 
 #: The time in seconds between summaries while the data is changing.
 SUMMARY_INTERVAL_S = 1.0

@@ -26,7 +26,7 @@ from raftd.web.auth.cookies import CSRF_HEADER
 from raftd.web.http.problems import Rejected
 from raftd.web.http.site import JSON, HttpRequest
 from raftd.web.v1.types import PARTS
-from raftd.wire.policy_document import TUBE_NAME
+from raftd.wire.tube_names import TUBE_NAME
 
 #: Bodies up to this size in bytes may contain integers written as floats, such as 3.0. Accepting
 #: them requires a slower decoder.

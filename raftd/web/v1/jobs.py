@@ -36,8 +36,8 @@ from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
-from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64
+from raftd.wire.tube_names import TubeName
 from raftd.wire.validation import MAX_TUBES_PER_REQUEST
 
 #: The maximum number of events in the history of a job.

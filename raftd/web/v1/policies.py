@@ -26,7 +26,8 @@ from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import Page, QueueApi, Version
-from raftd.wire.policy_document import PolicyDocument, TubeName, TubePolicy, to_document, to_policy
+from raftd.wire.policy_document import PolicyDocument, TubePolicy, to_document, to_policy
+from raftd.wire.tube_names import TubeName
 
 _POLICY_PROBLEMS = ("bad-policy", "policy-changed", "older-node", "outcome-unknown")
 #: The end of the year 9999.

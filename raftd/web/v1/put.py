@@ -22,8 +22,8 @@ from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import RAW, BadRequest, RoutedRequest, convert, refuse, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
-from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64, JobHeaders, JsonBody, TimeLimit, encode_body
+from raftd.wire.tube_names import TubeName
 from raftd.wire.validation import find_problem
 
 Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_LENGTH, pattern=r"^[!-~]+$(?!\n)")]

@@ -28,7 +28,7 @@ from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi, find_tube, get_queue
 from raftd.wire.client import FindRequest, JobInfo, JobsFound
-from raftd.wire.policy_document import TubeName
+from raftd.wire.tube_names import TubeName
 from raftd.wire.validation import find_search_problem
 
 #: The maximum number of bytes of each body in a list in queue order.

@@ -23,8 +23,8 @@ from raftd.schema.figures import Figures
 from raftd.schema.policy import DeadReason
 from raftd.server.native.reads import describe_job
 from raftd.wire.client import JobInfo, WaitReason
-from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64, ScheduleName
+from raftd.wire.tube_names import TubeName
 
 MAX_U32 = 0xFFFF_FFFF
 _Utf8Decoder = getincrementaldecoder("utf-8")

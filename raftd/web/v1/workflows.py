@@ -29,7 +29,7 @@ from raftd.web.v1.jobs import Completion, encode_result
 from raftd.web.v1.put import JobFields, check_sizes, explain_no_room, to_put
 from raftd.web.v1.results import Result
 from raftd.wire.client import BlockReason
-from raftd.wire.policy_document import TubeName
+from raftd.wire.tube_names import TubeName
 from raftd.wire.validation import find_problem
 
 _PARENT_PROBLEMS = ("no-such-job", "not-a-parent")
