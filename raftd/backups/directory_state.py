@@ -17,7 +17,7 @@ from raftd.schema.levels import FEATURE_LEVEL
 from raftd.storage.bodies import BodyFile, body_path, is_intact
 from raftd.storage.filesystem import FileSystem, RealFileSystem
 from raftd.storage.inspect import StoredLog
-from raftd.storage.segment_format import Damage
+from raftd.storage.log_damage import Damage
 from raftd.storage.snapshots import Meta
 
 

@@ -25,7 +25,7 @@ from raftd.storage.bodies import BodyFile, body_path
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.inspect import StoredLog, find_body_files, read_log
 from raftd.storage.log import SegmentedLog
-from raftd.storage.segment_format import Damage
+from raftd.storage.log_damage import Damage
 from raftd.storage.snapshots import Meta
 from raftd.storage.vote import VoteFile
 

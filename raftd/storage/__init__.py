@@ -22,6 +22,7 @@ Invariants:
 Read `filesystem.py` and `disk_worker.py` for the interfaces to disks and threads. Continue with the
 four kinds of files: `segment_format.py` and `log.py`, `vote.py`, `snapshots.py` and `bodies.py`.
 `incoming_snapshot.py` receives the leader's snapshot. `store.py` orders the writes. At startup,
-`directory_owner.py` checks the files against the configuration, and `consistency.py` against each
-other. `inspect.py` serves the offline tools, and `slot_directories.py` serves automatic membership.
+`log_damage.py` finds the end of the log, `directory_owner.py` checks the files against the
+configuration, and `consistency.py` against each other. `inspect.py` serves the offline tools, and
+`slot_directories.py` serves automatic membership.
 """

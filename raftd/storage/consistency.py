@@ -11,7 +11,7 @@ from raftd.raft.messages import Configuration, Entry
 from raftd.raft.ready import Base
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.log import RecoveredLog, SegmentedLog, Tail
-from raftd.storage.segment_format import Damage
+from raftd.storage.log_damage import Damage
 from raftd.storage.snapshots import Meta
 from raftd.storage.vote import Identity
 

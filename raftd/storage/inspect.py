@@ -21,7 +21,8 @@ from raftd.storage.bodies import BodyFile, body_path, is_intact, is_present
 from raftd.storage.consistency import recover_log
 from raftd.storage.filesystem import FileSystem, FileView, list_by_number
 from raftd.storage.log import RecoveredLog, SegmentedLog, Tail, parse_name
-from raftd.storage.segment_format import Damage, Scan, read_batches, scan_segment
+from raftd.storage.log_damage import Damage, Scan, scan_segment
+from raftd.storage.segment_format import read_batches
 from raftd.storage.snapshots import SUFFIX, Meta, SnapshotReader, snapshot_path
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile, decode_slot
 

@@ -31,15 +31,13 @@ from raftd.storage.filesystem import (
     remove_if_exists,
     write_and_sync,
 )
+from raftd.storage.log_damage import Damage, Scan, scan_segment
 from raftd.storage.segment_format import (
     ID_BYTES,
     SEGMENT_HEADER_BYTES,
-    Damage,
-    Scan,
     encode_batch,
     find_batch_end,
     read_batches,
-    scan_segment,
     segment_header,
 )
 

@@ -1,4 +1,4 @@
-"""The log segment format and damage classification, without I/O.
+"""The log segment format, without I/O.
 
     segment = header, batch, batch, …
     batch   = header, record × count, end mark        one write and one fsync each
@@ -10,33 +10,24 @@ id, so a job body cannot forge a header. The header also contains its own offset
 of the previous batch. A batch is written only after the previous one is durable. Therefore *a valid
 header proves that all earlier batches were durable*.
 
-Reading stops at the first invalid position. There are three cases:
-
-- A valid batch header follows. The damaged part was durable: CORRUPT.
-- The damage is in the last batch, and a crash before the fsync explains it: the file ends early, or
-  whole sectors are zeros. The batch was never acknowledged: TORN.
-- The damage is in the last batch but takes any other form. The batch may have been acknowledged:
-  UNCERTAIN.
-
 The newest segment may end with preallocated zeros. Its data ends where a batch header would begin
 and only zeros follow. A file is preallocated if and only if its size is a multiple of the sector
 size. This rule makes it possible to detect a sealed segment that has lost its last sectors.
 
-A sector of zeros proves a torn write, because a complete batch never contains one, even after a bit
-has flipped. If a batch would contain half a sector of zeros, for example in a job body, its records
-are masked with the segment id, and a flag in the batch header is set.
+A sector of zeros proves a torn write (`log_damage.py`), because a complete batch never contains
+one, even after a bit has flipped. If a batch would contain half a sector of zeros, for example in a
+job body, its records are masked with the segment id, and a flag in the batch header is set.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator, Sequence
-from enum import Enum
+from collections.abc import Iterator, Sequence
 from random import Random
-from typing import NamedTuple, Protocol
+from typing import Protocol
 from zlib import crc32
 
-from raftd.limits import LIMITS, SECTOR_BYTES
+from raftd.limits import SECTOR_BYTES
 from raftd.raft.messages import Entry, EntryKind
 
 FORMAT = 1
@@ -48,7 +39,7 @@ _BATCH = struct.Struct("<16sQQIIB")  # id, offset, end, count, chain, flags; the
 _RECORD = struct.Struct("<IBBQQQ")  # length, type, kind, index, term, time_ms; then its crc
 _CRC = struct.Struct("<I")
 SEGMENT_HEADER_BYTES = _SEGMENT.size + _CRC.size
-_BATCH_HEADER_BYTES = _BATCH.size + _CRC.size
+BATCH_HEADER_BYTES = _BATCH.size + _CRC.size
 _RECORD_HEADER_BYTES = _RECORD.size + _CRC.size
 _ENTRY = 1
 _MASKED = 1
@@ -56,7 +47,7 @@ _MASKED = 1
 _ZEROS = bytes(SECTOR_BYTES // 2 - 1)
 _END_MARK = b"\x01"  # at least one byte, so that no batch ends with zeros
 #: Number of bytes that are searched or masked at a time. It is a multiple of `ID_BYTES`.
-_BLOCK_BYTES = 64 << 10
+BLOCK_BYTES = 64 << 10
 
 
 class SegmentData(Protocol):
@@ -67,34 +58,7 @@ class SegmentData(Protocol):
     def __getitem__(self, part: slice, /) -> bytes: ...
 
 
-class Damage(Enum):
-    """The kind of damage at the end of a segment."""
-
-    NONE = "none"
-    TORN = "torn"
-    UNCERTAIN = "doubtful"  # released versions use this value in file names
-    CORRUPT = "corrupt"
-    FOREIGN = "foreign"  # intact, but has the wrong format or name, or is from another log
-
-
-class Scan(NamedTuple):
-    """The result of reading a segment.
-
-    `chain` and `end` are the running CRC and the offset at the end of the valid data. `last_batch`
-    is the offset of the last valid batch. `marks` is the sparse index: (first index, offset) of a
-    batch every `mark_bytes`, and of each batch that replaces entries.
-    """
-
-    chain: int
-    end: int
-    damage: Damage
-    bad_offset: int
-    reason: str
-    last_batch: int
-    marks: list[tuple[int, int]]
-
-
-class _ScanError(Exception):
+class ScanError(Exception):
     """Invalid data in the byte range [first, last) of a segment."""
 
     def __init__(self, reason: str, first: int, last: int) -> None:
@@ -104,7 +68,7 @@ class _ScanError(Exception):
         self.last = last
 
 
-class _ForeignSegment(_ScanError):
+class ForeignSegment(ScanError):
     """An undamaged segment that does not belong to this log."""
 
     def __init__(self, reason: str) -> None:
@@ -148,13 +112,13 @@ def _measure_records(entries: Sequence[Entry]) -> int:
 
 def find_batch_end(offset: int, entries: Sequence[Entry]) -> int:
     """Return the offset after a batch that starts at `offset` of its segment."""
-    return _pad(offset + _BATCH_HEADER_BYTES + _measure_records(entries))
+    return _pad(offset + BATCH_HEADER_BYTES + _measure_records(entries))
 
 
 def _pad(records_end: int) -> int:
     """Return the offset after the end mark that starts at `records_end`."""
     end = records_end + 1
-    if end % SECTOR_BYTES == 0 or end % SECTOR_BYTES > SECTOR_BYTES - _BATCH_HEADER_BYTES:
+    if end % SECTOR_BYTES == 0 or end % SECTOR_BYTES > SECTOR_BYTES - BATCH_HEADER_BYTES:
         # The next header must fit in one sector so that it is written atomically. The size of a
         # segment without preallocated zeros must not be a multiple of the sector size, so that the
         # loss of its last sectors is detected.
@@ -170,135 +134,65 @@ def encode_batch(
     An empty batch is a seal: it marks the end of the written data.
     """
     size = _measure_records(entries)
-    end = _pad(offset + _BATCH_HEADER_BYTES + size)
-    end_mark = _END_MARK * (end - offset - _BATCH_HEADER_BYTES - size)
+    end = _pad(offset + BATCH_HEADER_BYTES + size)
+    end_mark = _END_MARK * (end - offset - BATCH_HEADER_BYTES - size)
     fields = (segment_id, offset, end, len(entries), chain)
     data, crc = _assemble_batch(_BATCH.pack(*fields, 0), entries, end_mark)
     if _ZEROS in data:
         data, crc = _assemble_batch(_BATCH.pack(*fields, _MASKED), entries, end_mark)
-        first, last = _BATCH_HEADER_BYTES, _BATCH_HEADER_BYTES + size
+        first, last = BATCH_HEADER_BYTES, BATCH_HEADER_BYTES + size
         data = data[:first] + _mask(data[first:last], segment_id) + end_mark
     return data, crc
 
 
 def _mask(data: bytes, segment_id: bytes) -> bytes:
     """XOR `data` with the repeated segment id. Masking twice restores the original data."""
-    if len(data) > _BLOCK_BYTES:  # the integers below take several times the size of the data
-        starts = range(0, len(data), _BLOCK_BYTES)
-        return b"".join([_mask(data[start : start + _BLOCK_BYTES], segment_id) for start in starts])
+    if len(data) > BLOCK_BYTES:  # the integers below take several times the size of the data
+        starts = range(0, len(data), BLOCK_BYTES)
+        return b"".join([_mask(data[start : start + BLOCK_BYTES], segment_id) for start in starts])
     key = (segment_id * (len(data) // ID_BYTES + 1))[: len(data)]
     return (int.from_bytes(data) ^ int.from_bytes(key)).to_bytes(len(data))
-
-
-def _zero_sectors(data: bytes, base: int, first: int, last: int) -> list[tuple[int, int]]:
-    """Return the sectors that contain only zeros, as ranges within [first, last).
-
-    `data` begins at offset `base` of the file. Sectors are aligned to the file, not to the batch.
-    """
-    found = []
-    start = first
-    while start < last:
-        stop = min(last, (start // SECTOR_BYTES + 1) * SECTOR_BYTES)
-        if not any(data[start - base : stop - base]):
-            found.append((start, stop))
-        start = stop
-    return found
-
-
-def scan_segment(
-    data: SegmentData,
-    number: int,
-    segment_id: bytes,
-    chain: int | None,
-    is_newest: bool,
-    on_batch: Callable[[list[Entry]], None] = lambda batch: None,
-    mark_bytes: int = LIMITS.log_mark_bytes,
-) -> Scan:
-    """Read a segment, and pass the entries of each valid batch that has any to `on_batch`.
-
-    `chain` is the last CRC of the previous segment, or None for the oldest segment. Damage is
-    classified as if this were the last segment. In earlier segments, the caller treats all damage
-    as corruption.
-    """
-    is_preallocated = is_newest and len(data) % SECTOR_BYTES == 0
-    offset = last_batch = last_index = 0
-    marks: list[tuple[int, int]] = []
-    try:
-        chain = _read_segment_header(data, number, segment_id, chain)
-        offset = SEGMENT_HEADER_BYTES
-        while not _is_end(data, offset, is_preallocated):
-            batch, chain, end = _read_batch(data, segment_id, offset, chain)
-            if batch:
-                # In logs from older versions, a batch can replace its own first entries.
-                min_index = min(entry.index for entry in batch)
-                replaces = min_index < batch[0].index or min_index <= last_index
-                if not marks or offset - marks[-1][1] >= mark_bytes or replaces:
-                    marks.append((min_index, offset))
-                last_index = batch[-1].index
-                on_batch(batch)
-            last_batch, offset = offset, end
-    except _ScanError as error:
-        damage = (
-            Damage.FOREIGN
-            if isinstance(error, _ForeignSegment)
-            else _classify_damage(data, segment_id, offset, error, is_preallocated)
-        )
-        return Scan(chain or 0, offset, damage, error.first, error.reason, last_batch, marks)
-    return Scan(chain, offset, Damage.NONE, offset, "", last_batch, marks)
-
-
-def _is_end(data: SegmentData, offset: int, is_preallocated: bool) -> bool:
-    """Return whether the written data ends at `offset`."""
-    if not is_preallocated:
-        return offset >= len(data)
-    return not any(data[offset : offset + _BATCH_HEADER_BYTES]) and _is_zero_from(data, offset)
-
-
-def _is_zero_from(data: SegmentData, offset: int) -> bool:
-    """Return whether only zeros follow `offset`."""
-    starts = range(offset, len(data), _BLOCK_BYTES)
-    return not any(data[start : start + _BLOCK_BYTES].strip(b"\0") for start in starts)
 
 
 def read_batches(
     data: SegmentData, segment_id: bytes, offset: int = SEGMENT_HEADER_BYTES
 ) -> Iterator[list[Entry]]:
     """Yield the entries of each valid batch starting at `offset`."""
-    while (header := _batch_header(data, segment_id, offset)) is not None:
+    while (header := read_batch_header(data, segment_id, offset)) is not None:
         _, _, chain, _, _ = header
         try:
-            batch, _, offset = _read_batch(data, segment_id, offset, chain)
-        except _ScanError:
+            batch, _, offset = read_batch(data, segment_id, offset, chain)
+        except ScanError:
             return
         yield batch
 
 
-def _read_segment_header(
+def read_segment_header(
     data: SegmentData, number: int, segment_id: bytes, chain: int | None
 ) -> int:
     header = data[:SEGMENT_HEADER_BYTES]
     if len(header) < SEGMENT_HEADER_BYTES:
-        raise _ScanError("the segment header is incomplete", 0, SEGMENT_HEADER_BYTES)
+        raise ScanError("the segment header is incomplete", 0, SEGMENT_HEADER_BYTES)
     head = header[: _SEGMENT.size]
     (crc,) = _CRC.unpack_from(header, _SEGMENT.size)
     if crc != crc32(head):
-        raise _ScanError("the segment header is damaged", 0, SEGMENT_HEADER_BYTES)
+        raise ScanError("the segment header is damaged", 0, SEGMENT_HEADER_BYTES)
     magic, version, stored_number, stored_id, stored_chain = _SEGMENT.unpack(head)
     if magic != _MAGIC or version != FORMAT:
-        raise _ForeignSegment(f"unsupported segment format {version} (supported: {FORMAT})")
+        raise ForeignSegment(f"unsupported segment format {version} (supported: {FORMAT})")
     if (stored_number, stored_id) != (number, segment_id):
-        raise _ForeignSegment("the segment header does not match the file name")
+        raise ForeignSegment("the segment header does not match the file name")
     if chain is not None and stored_chain != chain:
-        raise _ForeignSegment("the segment does not follow the previous one")
+        raise ForeignSegment("the segment does not follow the previous one")
     return int(stored_chain)
 
 
-def _batch_header(
+def read_batch_header(
     data: SegmentData, segment_id: bytes, offset: int
 ) -> tuple[int, int, int, int, int] | None:
     """Return (end, count, chain, flags, crc) of the batch header at `offset`, or None."""
-    header = data[offset : offset + _BATCH_HEADER_BYTES]
-    if len(header) < _BATCH_HEADER_BYTES:
+    header = data[offset : offset + BATCH_HEADER_BYTES]
+    if len(header) < BATCH_HEADER_BYTES:
         return None
     head = header[: _BATCH.size]
     (crc,) = _CRC.unpack_from(header, _BATCH.size)
@@ -308,16 +202,16 @@ def _batch_header(
     return end, count, chain, flags, crc
 
 
-def _read_batch(
+def read_batch(
     data: SegmentData, segment_id: bytes, offset: int, chain: int
 ) -> tuple[list[Entry], int, int]:
-    header = _batch_header(data, segment_id, offset)
-    body_offset = offset + _BATCH_HEADER_BYTES
+    header = read_batch_header(data, segment_id, offset)
+    body_offset = offset + BATCH_HEADER_BYTES
     if header is None:
-        raise _ScanError("the batch header is damaged", offset, body_offset)
+        raise ScanError("the batch header is damaged", offset, body_offset)
     end, count, stored_chain, flags, crc = header
     if stored_chain != chain:
-        raise _ScanError("the batch does not follow the previous one", offset, body_offset)
+        raise ScanError("the batch does not follow the previous one", offset, body_offset)
     body = data[body_offset:end]
     records = _mask(body, segment_id) if flags & _MASKED else body
     entries: list[Entry] = []
@@ -325,9 +219,9 @@ def _read_batch(
     body_bytes = end - body_offset
     max_record_end = min(body_bytes - len(_END_MARK), len(records))
 
-    def record_error(problem: str, stop: int) -> _ScanError:
+    def record_error(problem: str, stop: int) -> ScanError:
         reason = f"record {len(entries) + 1} of {count} {problem}"
-        return _ScanError(reason, body_offset + position, body_offset + stop)
+        return ScanError(reason, body_offset + position, body_offset + stop)
 
     for _ in range(count):
         payload_start = position + _RECORD_HEADER_BYTES
@@ -353,50 +247,5 @@ def _read_batch(
         end_mark = end_mark[:-1] + b"\0"
     if body_bytes <= position or body[position:] != end_mark:
         first = body_offset + position
-        raise _ScanError("the batch end mark is damaged", first, max(end, first + 1))
+        raise ScanError("the batch end mark is damaged", first, max(end, first + 1))
     return entries, crc, end
-
-
-def _has_batch_header(data: SegmentData, segment_id: bytes, offset: int) -> bool:
-    """Return whether a valid batch header begins at or after `offset`."""
-    for start in range(offset, len(data), _BLOCK_BYTES):
-        block = data[start : start + _BLOCK_BYTES + ID_BYTES - 1]
-        found = block.find(segment_id)
-        while found != -1:
-            if _batch_header(data, segment_id, start + found) is not None:
-                return True
-            found = block.find(segment_id, found + 1)
-    return False
-
-
-def _classify_damage(
-    data: SegmentData, segment_id: bytes, offset: int, error: _ScanError, is_preallocated: bool
-) -> Damage:
-    """Classify the damage in the batch at `offset` as CORRUPT, TORN or UNCERTAIN."""
-    if _has_batch_header(data, segment_id, offset + 1):
-        return Damage.CORRUPT
-    header = _batch_header(data, segment_id, offset) if offset else None
-    if header is not None:
-        end = header[0]
-        if end > len(data):
-            return Damage.TORN  # the file ends within the batch
-        if not _is_zero_from(data, end) or (end < len(data) and not is_preallocated):
-            return Damage.UNCERTAIN  # a later batch was started, so this one was durable
-        last = end
-    elif not offset and len(data) > SEGMENT_HEADER_BYTES:
-        return Damage.UNCERTAIN  # the segment header is durable before the first batch
-    else:
-        if error.last > len(data):
-            return Damage.TORN  # the file ends within the header
-        if any(data[error.first : error.last]):
-            # A header fits in one sector, so it is written atomically.
-            return Damage.UNCERTAIN
-        last = len(data)
-    last = min(last, error.last + SECTOR_BYTES)
-    zeros = _zero_sectors(data[offset:last], offset, offset, last)
-    # The damaged bytes must overlap a sector that was never written.
-    return (
-        Damage.TORN
-        if any(first < error.last and stop > error.first for first, stop in zeros)
-        else Damage.UNCERTAIN
-    )

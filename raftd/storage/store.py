@@ -28,7 +28,8 @@ from raftd.storage.disk_worker import Worker, run_operation
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.incoming_snapshot import IncomingSnapshot
 from raftd.storage.log import SCARCE_BYTES, RecoveredLog, SegmentedLog
-from raftd.storage.segment_format import Damage, new_id
+from raftd.storage.log_damage import Damage
+from raftd.storage.segment_format import new_id
 from raftd.storage.snapshots import Meta, Snapshots, SnapshotWriter
 from raftd.storage.vote import Identity, VoteFile
 

@@ -115,7 +115,7 @@ def count_fsyncs(cluster: ProcessCluster, node: int) -> int:
         data = path.read_bytes()
         segment_id = bytes.fromhex(path.stem.split("-")[1])
         offset = segment_format.SEGMENT_HEADER_BYTES
-        while (header := segment_format._batch_header(data, segment_id, offset)) is not None:
+        while (header := segment_format.read_batch_header(data, segment_id, offset)) is not None:
             batches += 1
             offset = header[0]
     return batches

@@ -16,7 +16,8 @@ from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Entry, EntryKind
 from raftd.raft.ready import HardState, Persist
 from raftd.storage.filesystem import FileSystem
-from raftd.storage.segment_format import encode_batch, scan_segment, segment_header
+from raftd.storage.log_damage import scan_segment
+from raftd.storage.segment_format import encode_batch, segment_header
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity
 

@@ -12,7 +12,8 @@ from raftd.limits import SECTOR_BYTES, Limits
 from raftd.raft.membership import encode
 from raftd.raft.messages import Configuration, Entry, EntryKind
 from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.segment_format import ID_BYTES, Damage
+from raftd.storage.log_damage import Damage
+from raftd.storage.segment_format import ID_BYTES
 from raftd.storage.vote import Identity
 from tests.storage.harness import Machine, encode_segment, entry, new_store, scan
 

@@ -15,12 +15,8 @@ from raftd.limits import SECTOR_BYTES, Limits
 from raftd.raft.ready import HardState, Persist
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.log import parse_name
-from raftd.storage.segment_format import (
-    SEGMENT_HEADER_BYTES,
-    Damage,
-    encode_batch,
-    scan_segment,
-)
+from raftd.storage.log_damage import Damage, scan_segment
+from raftd.storage.segment_format import SEGMENT_HEADER_BYTES, encode_batch
 from raftd.storage.vote import Identity
 from tests.storage.harness import (
     DATA,

@@ -13,7 +13,8 @@ from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Configuration, Entry, Snapshot
 from raftd.storage.log import parse_name
-from raftd.storage.segment_format import Damage, encode_batch, scan_segment, segment_header
+from raftd.storage.log_damage import Damage, scan_segment
+from raftd.storage.segment_format import encode_batch, segment_header
 from raftd.storage.snapshots import Meta, SnapshotReader, encode
 from tests.storage.harness import DATA, Machine, entry
 

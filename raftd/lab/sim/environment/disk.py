@@ -14,7 +14,7 @@ from typing import Self
 
 from raftd.errors import DirectoryLocked
 from raftd.limits import SECTOR_BYTES
-from raftd.storage import segment_format
+from raftd.storage import log_damage
 from raftd.storage.bodies import BODIES_SUFFIX
 from raftd.storage.filesystem import File
 
@@ -448,9 +448,9 @@ class Disk(MemoryFileSystem):
         image.cached[:] = image.durable
         return f"{path}: {description}"
 
-    def _scan(self, path: str) -> segment_format.Scan:
+    def _scan(self, path: str) -> log_damage.Scan:
         """Scan the durable contents of `path`, which must be the newest segment."""
-        return segment_format.scan_segment(
+        return log_damage.scan_segment(
             bytes(self.files[path].durable), *_parse_segment_name(path), None, is_newest=True
         )
 

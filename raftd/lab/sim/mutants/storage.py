@@ -14,7 +14,7 @@ from raftd.raft.messages import Snapshot
 from raftd.raft.ready import HardState, Persist
 from raftd.storage.incoming_snapshot import IncomingSnapshot
 from raftd.storage.log import SegmentedLog, Tail
-from raftd.storage.segment_format import Damage, Scan
+from raftd.storage.log_damage import Damage, Scan
 from raftd.storage.snapshots import Snapshots, snapshot_path
 from raftd.storage.store import Store
 from raftd.storage.vote import Identity, VoteFile
