@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from raftd.jobs.containers.sorted_pages import KeysOfPages, MergedPages, SortedPages
-from raftd.jobs.model.group import (
+from raftd.jobs.model.group_data import (
     TubeGroups,
 )
 from raftd.schema.policy import Policy

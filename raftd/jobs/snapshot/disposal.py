@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, MutableMapping
 from typing import Any
 
-from raftd.jobs.model.group import TubeGroups
+from raftd.jobs.model.group_data import TubeGroups
 from raftd.jobs.state import Queue
 
 #: Maximum number of objects that one step frees.

@@ -13,7 +13,7 @@ import msgspec
 from raftd.jobs.auth.users import Token
 from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.containers.idempotency_keys import KeyUse
-from raftd.jobs.model.group import GroupRules
+from raftd.jobs.model.group_data import GroupRules
 from raftd.jobs.model.job import JobState, StoredBody
 from raftd.jobs.model.tube import Lease
 from raftd.jobs.policies.retained_results import FinishedJob

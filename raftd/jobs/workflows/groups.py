@@ -10,7 +10,7 @@ from __future__ import annotations
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model.group import LARGE_GROUP_JOBS, Group, GroupRules, Member, TubeGroups
+from raftd.jobs.model.group_data import LARGE_GROUP_JOBS, Group, GroupRules, Member, TubeGroups
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import Queue

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.side_tables import SideTable, SideTables
-from raftd.jobs.model.group import Member
+from raftd.jobs.model.group_data import Member
 from raftd.schema.replies import Children
 
 

@@ -16,7 +16,7 @@ from raftd.jobs.containers.schedule_table import without_body
 from raftd.jobs.handlers import replay
 from raftd.jobs.handlers.schedules import with_defaults
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.group import MAX_COMPARED_GROUPS
+from raftd.jobs.model.group_data import MAX_COMPARED_GROUPS
 from raftd.jobs.model.job import Job, JobState, Value
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies.unique_keys import read_unique_job

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.group import Group
+from raftd.jobs.model.group_data import Group
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.workflows import groups
 from raftd.limits import MAX_CHILDREN_SCANNED, MAX_DELIVERED_BYTES, MAX_GROUPS_LISTED

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.group import MAX_COMPARED_GROUPS
+from raftd.jobs.model.group_data import MAX_COMPARED_GROUPS
 from raftd.jobs.workflows.tables import Parent
 from raftd.limits import (
     MAX_CHILDREN_SCANNED,

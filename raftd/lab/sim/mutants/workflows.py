@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from raftd.jobs import reservations
 from raftd.jobs.handlers import operation_table, parent_closing, puts, unique_puts
-from raftd.jobs.model.group import GroupRules
+from raftd.jobs.model.group_data import GroupRules
 from raftd.jobs.model.job import Job
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import groups, parents_and_replacements
