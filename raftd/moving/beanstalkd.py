@@ -9,7 +9,7 @@ from raftd.client.tls import describe_connection_error, open_connection
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
-from raftd.wire.line_replies import ReplyParser
+from raftd.wire.line_reply_parser import ReplyParser
 
 #: Commands per write. They must fit in the socket's buffers, because replies are read later.
 _PIPELINED = 100

@@ -14,7 +14,7 @@ Invariants:
 
 Read the files in this order:
 
-1. `buffer.py`, `line.py` and `line_replies.py`: the line protocol.
+1. `buffer.py`, `line.py` and `line_reply_parser.py`: the line protocol.
 2. `frames.py`, `client/` and `validation.py`: the client protocol and its validation. `legacy.py`
    supports older clients, and `unknown_fields.py` supports newer nodes.
 3. `peer.py` and `join.py`: the messages between nodes.

@@ -12,7 +12,7 @@ from raftd.client.tls import TlsFiles, describe_connection_error, tunnel
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
-from raftd.wire.line_replies import ReplyParser
+from raftd.wire.line_reply_parser import ReplyParser
 
 _CONNECT_TIMEOUT_S = 3.0
 _RETRY_INTERVAL_S = 0.3

@@ -21,7 +21,7 @@ from raftd.cli.support.cluster_options import ClusterClient
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
 from raftd.wire import line
-from raftd.wire.line_replies import ReplyParser
+from raftd.wire.line_reply_parser import ReplyParser
 from tests import forks
 from tests.cli.harness import RAFTD
 from tests.client.harness import url
