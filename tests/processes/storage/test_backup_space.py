@@ -106,8 +106,9 @@ def test_backup_that_cannot_fit_removes_nothing(disk):
     with BackedUpNode(disk, disk / "backups") as node:
         node.rotate()
         backups = node.rotate()
+        # The node must remain low on space after it has removed its 2 MB of log.
         with (disk / "other").open("wb") as other:
-            os.posix_fallocate(other.fileno(), 0, get_free_bytes(disk) - RESERVE)
+            os.posix_fallocate(other.fileno(), 0, get_free_bytes(disk) - RESERVE + 3 * MEBI)
         wait_for(lambda: not node.accepts_puts(), description="a rejected put")
         for options in ((), ("--url", "{}:{}".format(*node.address(1, "client")))):
             result = node.back_up(*options)
