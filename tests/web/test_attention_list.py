@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import time
 
 import pytest
@@ -15,6 +14,7 @@ from raftd.schema import users as g
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Login, Right
 from raftd.web.dashboard.attention_list import MAX_CONCERNS
+from tests.pauses import collect_like_a_node
 from tests.web.pages import Page, newest, open_page, put, run
 
 pytestmark = pytest.mark.usefixtures("ignore_real_time")
@@ -152,11 +152,8 @@ def test_overview_of_20_000_failing_tubes_does_not_pause_the_node():
         )
     add_users(cluster, tubes[-1])
     page.sample()
-    gc.collect()
-    gc.freeze()  # as a node does with its long-lived objects
-    longest_s = []
-    try:
-        for login in (ROOT, ANN) * 3:
+    with collect_like_a_node():
+        for login in (ROOT, ANN):
             stream, steps_s, scheduler = page.open(OVERVIEW, login=login), [], cluster.scheduler
             page.attention._next_scan_s = 0
             end_us, has_run = scheduler.now_us + 2_500_000, True
@@ -167,9 +164,5 @@ def test_overview_of_20_000_failing_tubes_does_not_pause_the_node():
             page.last.stopProducing()
             concerns = newest(stream)["attention"]["concerns"]
             assert len(concerns) == (MAX_CONCERNS if login is ROOT else 1)
-            longest_s.append(max(steps_s))
             print(f"longest step {max(steps_s) * 1000:.1f} ms of {sum(steps_s) * 1000:.0f} ms")
-    finally:
-        gc.unfreeze()
-    # Other processes can inflate a measurement, but not the best of three.
-    assert max(min(longest_s[0::2]), min(longest_s[1::2])) < 0.020
+            assert max(steps_s) < 0.020

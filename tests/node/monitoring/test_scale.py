@@ -21,6 +21,7 @@ from raftd.server.context import ServerContext
 from raftd.web.metrics import Metrics
 from tests.node.harness import started
 from tests.node.monitoring.harness import Queue
+from tests.pauses import collect_like_a_node
 
 pytestmark = pytest.mark.load
 
@@ -92,8 +93,7 @@ def test_history_of_20_000_active_tubes_is_small_and_never_pauses_the_node():
     queue, random = Queue(), Random(57)
     history, outcomes = queue.history, queue.events.observer.outcomes
     fill(queue)
-    gc.freeze()  # as in a node, which has no full collections
-    try:
+    with collect_like_a_node():
         pauses_s = {}
         for name, seconds in {"sample": 5, "sample that ends all steps": 43_200}.items():
             outcomes.pending.update((name, make_changes(random, 5)) for name in NAMES)
@@ -106,8 +106,6 @@ def test_history_of_20_000_active_tubes_is_small_and_never_pauses_the_node():
                 size_bytes += pending_bytes
         pauses_s["save"] = measure_pause_s(map(msgspec.msgpack.encode, history.save()))
         pauses_s["sum"] = measure_pause_s(history.sum_series(lambda name: "00." in name, "1w"))
-    finally:
-        gc.unfreeze()
     print(f"{size_bytes:,} bytes, {history.size_bytes:,} estimated, pauses: {pauses_s}")
     assert len(history.active_tubes()) == len(NAMES)
     assert history.tube_series(NAMES[0], "1w").completed[0] > 0
@@ -122,10 +120,7 @@ def test_metrics_of_20_000_active_tubes_never_pause_the_node():
         outcomes.pending[node.machine.tube(name).name] = make_changes(random, 1)
     assert len(outcomes.read_tubes(node.machine.now_ms)) == MAX_METRIC_TUBES
     metrics = Metrics(node, ServerContext())
-    gc.freeze()
-    try:
+    with collect_like_a_node():
         pause_s = measure_pause_s(metrics.render())
-    finally:
-        gc.unfreeze()
     print(f"pause: {pause_s}")
     assert pause_s < MAX_PAUSE_S
