@@ -15,4 +15,5 @@ Read the files in this order:
 6. `scheduled.py`: lists the delayed tasks for `inspect scheduled`.
 7. `reports.py`: reports the outcome of each task to the cluster.
 8. `read_ahead.py`: reads the states of a group's members in batches.
+9. `mingle.py`: lets a starting worker ask the others for the revoked tasks.
 """

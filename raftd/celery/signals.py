@@ -69,11 +69,10 @@ def _completes_chord(task: Any) -> bool:
 
 def _worker_created(**options: Any) -> None:
     """Extend `inspect scheduled`, and enable mingle, which tells a worker the revoked tasks."""
-    from celery.worker.consumer import Mingle  # only workers need this large package
-
+    from raftd.celery.mingle import enable_mingle  # only workers need Celery's consumer
     from raftd.celery.scheduled import extend_command
 
-    Mingle.compatible_transports.add("raftd")
+    enable_mingle()
     extend_command()
     celery_worker_created.set()
 

@@ -14,6 +14,7 @@ import pytest
 
 from raftd.client import Client, NotAuthorized
 from raftd.pki.authority import write
+from raftd.testing.local_cluster import wait_for
 from tests import forks
 from tests.frameworks.harness import kill
 from tests.processes.secure import SecureCluster
@@ -133,3 +134,30 @@ def test_application_works_and_is_isolated(cluster, tmp_path, role):
         for tube in tubes:
             with pytest.raises(NotAuthorized, match=f"user {name}ping lacks the right put on"):
                 other.put(tube, "")
+
+
+def test_celery_worker_starts_although_its_quota_is_exhausted(cluster, tmp_path):
+    pytest.importorskip("celery", reason="requires pip install 'raftd[celery]'")
+    from kombu import Connection
+    from kombu.pidbox import Mailbox
+
+    url, settings = add_application(cluster, "celery", "backlog")
+    arguments, program = APPLICATIONS["celery"]
+    (tmp_path / "store.py").write_text(IMPORTS + dedent(program).replace("PRINTED", settings))
+    place = {"cwd": tmp_path, "env": os.environ | {"RAFTD_URL": url}}
+    send = "import store\nfor n in range(3): store.echo.apply_async([n], ignore_result=True)"
+    subprocess.run([sys.executable, "-c", send], check=True, **place)
+    with ExitStack() as stack:
+        other_worker = stack.enter_context(Connection(url))
+        Mailbox("backlog", type="fanout").get_queue("other")(other_worker).declare()
+        run(cluster, "user quota backlog --jobs 1")
+        client = stack.enter_context(Client(url))
+        client.put_many("backlog", ["x"] * 300, delay=600)  # the quota of five minutes
+        log = stack.enter_context((tmp_path / "log").open("w+"))
+        command = [sys.executable, "-m", *arguments.split()]
+        worker = subprocess.Popen(command, start_new_session=True, stderr=log, **place)
+        stack.callback(kill, worker)
+        wait_for(lambda: worker.poll() is not None or not client.stats("backlog").ready, 60)
+        text = (tmp_path / "log").read_text()
+        assert worker.poll() is None, text
+        assert "could not ask other workers for revoked tasks: user quota exceeded" in text
