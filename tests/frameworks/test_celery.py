@@ -39,6 +39,8 @@ class Celery:
         self.environment = {**os.environ, "RAFTD_URL": self.url, "TASKS_LOG": str(self.log)}
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("RAFTD_URL", self.url)
+            # A process that returns to this module has another cluster, and needs another app.
+            sys.modules.pop("tests.frameworks.tasks", None)
             self.tasks = import_module("tests.frameworks.tasks")
         self.directory = directory
         self.workers = []
