@@ -56,6 +56,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "is_follow_up": (Absent("HTTP workers put successors with the delete"), _AUTOMATIC),
         "is_pinned": (_FRAMEWORKS, _FRAMEWORKS),
         "is_buried": (Absent("only `raftd import` puts buried jobs"), _AUTOMATIC),
+        "may_overfill": (Absent("only the brokers of the frameworks overfill a tube"),) * 2,
     },
     o.NewJob: {
         "pri": ("put:priority", "put:priority"),

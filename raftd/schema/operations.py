@@ -92,6 +92,8 @@ class Put(_Operation, frozen=True, tag=1):
     exempt from eviction (`tube_purposes.py`).
 
     With `is_buried`, the jobs are created buried, so that no worker can reserve them.
+
+    With `may_overfill`, a follow-up also has an allowance beyond the size limits of its tubes.
     """
 
     tube: str
@@ -112,6 +114,7 @@ class Put(_Operation, frozen=True, tag=1):
     is_follow_up: Annotated[bool | None, Since(9, is_optional=True)] = None
     is_pinned: Annotated[bool | None, Since(9, is_optional=True)] = None
     is_buried: Annotated[bool, Since(9)] = False
+    may_overfill: Annotated[bool, Since(9, is_optional=True)] = False
 
     @property
     def tubes(self) -> tuple[str, ...]:

@@ -10,8 +10,11 @@ import sys
 from contextlib import suppress
 
 from raftd.client import Client
+from raftd.client.brokers.follow_ups import mark_broker_puts
 from raftd.client.brokers.support import shared_client
+from raftd.client.calls.puts import mark_puts
 from raftd.client.core.core import Core
+from raftd.jobs.capacity.allowances import MIN_TUBE_ALLOWANCE
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire import client as w
 from tests.client.harness import url
@@ -111,3 +114,9 @@ def evict_values(monkeypatch):
             read(core, create_request, now_s, deadline_s, done)
 
     monkeypatch.setattr(Core, "read", answer)
+
+
+def use_up_allowance(client, tube):
+    """Fill a tube whose `max_jobs` has just been set to 1. Return the ids of the new jobs."""
+    with mark_puts(as_follow_ups=True), mark_broker_puts():
+        return client.put_many(tube, ["filler"] * MIN_TUBE_ALLOWANCE[0], delay=3600)

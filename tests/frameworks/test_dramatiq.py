@@ -17,6 +17,7 @@ from raftd.client import Refused, TooLarge  # noqa: E402
 from raftd.dramatiq import RaftdBroker, RaftdResultBackend  # noqa: E402
 from raftd.testing.local_cluster import wait_for  # noqa: E402
 from tests.client.harness import SHORT_TIME_LIMIT, wait_for_states  # noqa: E402
+from tests.frameworks.harness import use_up_allowance  # noqa: E402
 
 WAIT_MS = 10_000
 
@@ -162,17 +163,32 @@ def test_retry_omits_a_traceback_that_does_not_fit(broker, worker, raftd):
     assert raftd.peek_next("traceback", "buried").error.startswith("ValueError: xxx")
 
 
+def test_message_that_fills_its_tube_is_retried(broker, worker, raftd):
+    calls = []
+
+    def work():
+        calls.append(None)
+        if len(calls) == 1:
+            raise ValueError("again")
+
+    raftd.set_policy("own-slot", {"max_jobs": 1, "max_attempts": 1})
+    dramatiq.actor(work, broker=broker, queue_name="own-slot", min_backoff=1).send()
+    broker.join("own-slot", timeout=WAIT_MS, fail_fast=True)
+    assert len(calls) == 2
+
+
 def test_message_is_kept_if_its_retry_finds_no_room(broker, worker, raftd, monkeypatch):
-    """The message fills the tube itself."""
     monkeypatch.setattr("raftd.client.brokers.follow_ups.ROOM_TIMEOUT_S", 0.05)
 
     def work():
         raise ValueError("again")
 
     raftd.set_policy("own-room", {"max_jobs": 1, "max_attempts": 2})
+    raftd.pause("own-room", 60)
     dramatiq.actor(work, broker=broker, queue_name="own-room").send()
-    broker.join("own-room", timeout=WAIT_MS)
-    job = raftd.peek_next("own-room", "buried")
+    use_up_allowance(raftd, "own-room")
+    raftd.pause("own-room", 0)
+    job = wait_for(lambda: raftd.peek_next("own-room", "buried"), WAIT_MS / 1000)
     assert job.attempts == 2
     assert "TubeFull" in job.error
     assert job.error.endswith("the actor raised ValueError: again")
@@ -211,8 +227,12 @@ def test_time_limit_does_not_interrupt_a_waiting_retry(broker, worker, raftd):
 
     (limits,) = (item.manager for item in broker.middleware if isinstance(item, TimeLimit))
     raftd.set_policy("limited", {"max_jobs": 1})
+    raftd.pause("limited", 60)
     dramatiq.actor(work, broker=broker, queue_name="limited", min_backoff=1).send()
+    fillers = use_up_allowance(raftd, "limited")
+    raftd.pause("limited", 0)
     wait_for(lambda: calls and limits.deadlines[calls[0]] is None, 5)
+    raftd.delete_many(fillers)
     raftd.set_policy("limited", None)
     broker.join("limited", timeout=WAIT_MS, fail_fast=True)
     assert len(calls) == 2

@@ -19,7 +19,7 @@ from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, LocalError, wait_for
 from tests.client.harness import url
 from tests.frameworks import workflows
-from tests.frameworks.harness import kill
+from tests.frameworks.harness import kill, use_up_allowance
 from tests.frameworks.workflows import CREATE, WORKFLOWS
 
 for framework in CREATE:
@@ -133,13 +133,14 @@ def drained(workers, nodes):
 
 
 @contextmanager
-def full_tubes(workers):
+def full_tubes(workers, has_allowance=False):
     fillers = [workers.queue.put(tube, "filler", delay=3600) for tube in WORKERS]
     workers.queue.set_policies({tube: {"max_jobs": 1} for tube in WORKERS})
+    for tube in () if has_allowance else WORKERS:
+        fillers += use_up_allowance(workers.queue, tube)
     yield 2
     workers.queue.set_policies(dict.fromkeys(WORKERS))
-    for id in fillers:
-        workers.queue.delete(id)
+    workers.queue.delete_many(fillers)
 
 
 FAULTS = {
@@ -165,6 +166,17 @@ def test_publishes_outlast_a_fault(started_during_fault, tube):
     assert started_during_fault[tube] == count_expected(STEPS)
 
 
+def test_tasks_finish_in_a_full_tube(workers):
+    def have_started():
+        return all(workers.count_started(tube, "room") == count_expected(STEPS) for tube in WORKERS)
+
+    workers.start("room", *STEPS)
+    with full_tubes(workers, has_allowance=True):
+        workers.unblock("room")
+        wait_for(have_started, 30, "the next steps")
+    assert workers.finish("room", STEPS) == dict.fromkeys(WORKERS, count_expected(STEPS))
+
+
 @pytest.fixture(scope="module")
 def tubes_that_stay_full(workers):
     """The errors of the jobs while their tubes are full, and the tasks started in the end."""
@@ -184,9 +196,13 @@ def tubes_that_stay_full(workers):
     found = [job for id in ids if (job := workers.queue.peek(id))]
     jobs = {tube: [job.id for job in found if job.tube == tube] for tube in WORKERS}
     with full_tubes(workers):
+        for tube in WORKERS:  # the second run of a flaky task would finish, and make room
+            workers.queue.pause(tube, WAIT_S)
         workers.unblock("full")
         with suppress(LocalError):
             wait_for(have_failed, 25)
+    for tube in WORKERS:
+        workers.queue.pause(tube, 0)
     return errors, workers.finish("full", STEPS)
 
 

@@ -31,6 +31,7 @@ HEADERS = (("padding", "x" * 4_000),)
 ANN, BOB, PRODUCER = 1, 2, 3
 DELETED = r.UnchangedJobs([])
 RESULTS = "results;celery"
+FROM_TASK = {"is_follow_up": True, "may_overfill": True}
 
 
 def value(key, body=b"v", ttl_ms=HOUR_MS, tube=RESULTS, **options):
@@ -388,3 +389,56 @@ def test_a_celery_result_of_160_bytes_takes_at_most_700_bytes():
     assert used_bytes <= 700 * total
     # The estimate also covers the larger job table of a state that was loaded from a snapshot.
     assert used_bytes <= estimate_bytes(queue.machine) - before_bytes <= 750 * total
+
+
+# -- the allowance of a tube --------------------------------------------------------------------
+
+
+def limit_tube(backlog=0, **limits):
+    queue = Tenants(limit=0)
+    queue.do(c.SetPolicies(ROOT, [PolicyChange("mail", None)]))
+    if backlog:
+        queue.perform(o.Put("mail", [JOB] * backlog))
+    queue.do(c.SetPolicies(ROOT, [PolicyChange("mail", Policy(**limits))]))
+    return queue
+
+
+@pytest.mark.parametrize(
+    ("backlog", "max_jobs", "room"), [(0, 1, 1_001), (0, 8_000, 10_000), (3_000, 10, 1_000)]
+)
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_tasks_have_an_allowance_in_a_full_tube(backlog, max_jobs, room, is_restored):
+    queue = limit_tube(backlog, max_jobs=max_jobs)
+    if is_restored:
+        queue.machine = load(dump(queue.machine), queue.machine.level)
+    assert queue.perform(o.Put("mail", [JOB] * (room + 1), **FROM_TASK)) == r.TubeFull()
+    assert queue.perform(o.Put("mail", [JOB] * room, **FROM_TASK)).count == room
+    assert queue.put(**FROM_TASK) == r.TubeFull()
+
+
+def test_allowance_of_a_tube_limits_its_bytes():
+    queue = limit_tube(max_bytes=2**15)
+    put = o.Put("mail", [o.NewJob(0, 0, 60_000, bytes(2**15))], **FROM_TASK)
+    replies = [queue.perform(put) for _ in range(514)]
+    assert replies.index(r.TubeFull()) == 513
+
+
+@pytest.mark.parametrize(
+    ("session", "options"),
+    [
+        (ANN, {"is_follow_up": True}),
+        (ANN, {"is_follow_up": False, "may_overfill": True}),
+        (PRODUCER, FROM_TASK),
+    ],
+)
+def test_other_puts_have_no_allowance_in_a_full_tube(session, options):
+    assert limit_tube(1, max_jobs=1).put(session=session, **options) == r.TubeFull()
+
+
+def test_task_uses_the_allowance_only_if_no_job_can_be_evicted():
+    queue = limit_tube(1, max_jobs=1, overflow="drop_oldest")
+    queue.put(**FROM_TASK)
+    assert queue.machine.tubes["mail"].jobs == 1
+    queue.reserve()
+    queue.put(**FROM_TASK)
+    assert queue.machine.tubes["mail"].jobs == 2

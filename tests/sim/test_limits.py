@@ -23,6 +23,8 @@ def test_a_full_queue_drains(is_disk_low):
         ("kept data is never evicted", "I52"),
         ("headers cost nothing", "I52"),
         ("follow-up treated as a producer", "I53"),
+        ("tasks overfill a tube without limit", "I28"),
+        ("full tube has no allowance", "I53"),
         ("values count as part of the queue", "I53"),
         ("low memory never ends", "I53"),
     ],

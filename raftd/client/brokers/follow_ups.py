@@ -11,7 +11,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -72,16 +72,23 @@ def set_attempt(attempt: TaskAttempt | None) -> None:
     put_calls.is_follow_up.set(None if attempt is None else True)
 
 
-def mark_broker_puts() -> AbstractContextManager[None]:
+@contextmanager
+def mark_broker_puts() -> Iterator[None]:
     """Mark puts outside of a task as those of a producer, although their session may have jobs.
 
     A Celery worker is not a producer: outside of tasks, it stores failures and calls errbacks, and
     it cannot start without sending control messages.
+
+    Follow-ups may overfill a tube. Otherwise, all workers of a full tube could wait for room in it.
     """
     marked = put_calls.is_follow_up.get()
-    return put_calls.mark_puts(
-        as_follow_ups=celery_worker_created.is_set() if marked is None else marked
-    )
+    is_follow_up = celery_worker_created.is_set() if marked is None else marked
+    previous = put_calls.may_overfill.set(is_follow_up)
+    try:
+        with put_calls.mark_puts(as_follow_ups=is_follow_up):
+            yield
+    finally:
+        put_calls.may_overfill.reset(previous)
 
 
 def is_temporary(error: BaseException) -> bool:

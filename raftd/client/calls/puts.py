@@ -43,6 +43,9 @@ Until = Literal["deleted", "reserved"]
 #: Whether a running task needs the puts of this thread or asyncio task, which the cluster then
 #: accepts at its limits. With None, a put is a follow-up if its session has a reservation.
 is_follow_up: ContextVar[bool | None] = ContextVar("raftd_is_follow_up", default=None)
+#: Whether these follow-ups may also exceed the size limits of a tube. Only the brokers set it: a
+#: handler can react to a full tube, but a task's retry or next step is sent by its framework.
+may_overfill: ContextVar[bool] = ContextVar("raftd_may_overfill", default=False)
 
 
 class PutOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,6 +131,7 @@ def put(tube: str, bodies: list[bytes], options: PutOptions) -> Call[list[int]]:
         open_ms=options.open_ms,
         is_follow_up=is_follow_up.get(),
         is_pinned=options.is_pinned,
+        may_overfill=may_overfill.get(),
     )
     if key:
         fingerprint = _fingerprint(operation, options.run_at)

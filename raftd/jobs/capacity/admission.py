@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftd.jobs.auth import quotas
 from raftd.jobs.auth.users import User
+from raftd.jobs.capacity import allowances
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import overflow_and_dead_letters
@@ -82,8 +83,10 @@ def admit(
     else:
         if payer is not None and not quotas.has_quota(payer, cost.jobs, size_bytes, queue.now_ms):
             return r.OverQuota()
-        fits = not queue.policies.tubes or overflow_and_dead_letters.make_room_in_all(
-            queue, cost.growth
+        fits = (
+            not queue.policies.tubes
+            or overflow_and_dead_letters.make_room_in_all(queue, cost.growth)
+            or (is_started and cost.may_overfill and _fits_allowances(queue, cost))
         )
         if payer is not None and (fits or level < VERSION_0_3_LEVEL):
             quotas.charge(payer, cost.jobs, size_bytes, queue.now_ms)
@@ -94,6 +97,14 @@ def admit(
         usage.stored_bytes += memory_bytes
         usage.disk_bytes += memory_bytes + cost.disk_bytes
     return None
+
+
+def _fits_allowances(queue: Queue, cost: Cost) -> bool:
+    tubes = queue.policies.tubes
+    return all(
+        name not in tubes or allowances.fits_allowance(tubes[name], *growth)
+        for name, growth in cost.growth.items()
+    )
 
 
 def _check_space(queue: Queue, cost: Cost, is_started: bool, is_trial: bool) -> Rejection | None:

@@ -1,8 +1,12 @@
-"""The replicated limits on memory and disk space, and the allowances beyond them."""
+"""The replicated limits on memory and disk space, and the allowances beyond them and beyond the
+size limits of a tube."""
 
 from __future__ import annotations
 
 from msgspec import Struct
+
+from raftd.jobs.model.tube import Tube
+from raftd.schema.policy import NO_POLICY
 
 #: Memory is sufficient again below this percentage of the limit. The margin prevents flapping.
 SUFFICIENT_PERCENT = 90
@@ -17,6 +21,25 @@ MAX_KEPT_DIVISOR = 2
 MIN_KEPT_DIVISOR = 8
 #: The share of the outcomes of removed jobs.
 OUTCOMES_DIVISOR = 128
+
+#: The smallest allowance of a tube, as (jobs, bytes). Each running task may need room for one job.
+MIN_TUBE_ALLOWANCE = (1_000, 16 * 2**20)
+
+
+def fits_allowance(tube: Tube, jobs: int, size_bytes: int) -> bool:
+    """Return whether new jobs fit in the allowance beyond the size limits of `tube`.
+
+    The allowance begins at the limit, unless the tube was already larger when its policy was set.
+    A limit that is lowered to stop the producers of a backlog thus does not stop its workers.
+    """
+    policy = tube.policy or NO_POLICY
+    limits, sizes = (policy.max_jobs, policy.max_bytes), (tube.jobs + jobs, tube.bytes + size_bytes)
+    return all(
+        not limit or size <= max(limit, base) + max(limit // WORK_DIVISOR, smallest)
+        for size, limit, base, smallest in zip(
+            sizes, limits, tube.base, MIN_TUBE_ALLOWANCE, strict=True
+        )
+    )
 
 
 class Space(Struct, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -24,7 +24,8 @@ class Cost(Struct, gc=False):
 
     A quota counts `jobs`, their `body_bytes`, and the `other_bytes` of headers, names, keys and
     results. `memory_bytes` excludes kept data, and `disk_bytes` is the size of the large bodies.
-    `growth` has the jobs and the bytes that each tube gains, for its policy.
+    `growth` has the jobs and the bytes that each tube gains, for its policy. `may_overfill` is
+    `Put.may_overfill`.
     """
 
     jobs: int = 0
@@ -34,6 +35,7 @@ class Cost(Struct, gc=False):
     memory_bytes: int = 0
     disk_bytes: int = 0
     growth: dict[str, tuple[int, int]] = {}
+    may_overfill: bool = False
 
     def add_bodies(self, queue: Queue, tube: str, lengths: Sequence[int], delay_ms: int) -> None:
         """Add jobs without options, whose bodies have these `lengths`."""
@@ -95,6 +97,8 @@ class Cost(Struct, gc=False):
             self.memory_bytes += len(lengths) * len(tubes) * memory
         if put.key:
             self.other_bytes += text_bytes(put.key)
+        if put.may_overfill:
+            self.may_overfill = True
 
     def _add_group(self, queue: Queue, name: str, group: str) -> None:
         tube = queue.tubes.get(name)

@@ -101,6 +101,8 @@ class Tube:
     cmd_pause_tube: int = 0
     policy: Policy | None = None
     version: int = 0  # policy version
+    #: (jobs, bytes) when the policy was set, since feature level 9. See `fits_allowance`.
+    base: tuple[int, int] = (0, 0)
     #: State of the rate limit: log time in microseconds at which the token bucket is full.
     bucket_full_us: int = 0
     #: Log time at which the next token is available, or 0 if the tube is not throttled.

@@ -523,6 +523,14 @@ class ScheduleOwnersPiece(Piece, frozen=True, tag=56):
     rows: list[tuple[str, str]]
 
 
+class TubeBasesPiece(Piece, frozen=True, tag=57):
+    """The tubes that had jobs when their policy was set: (tube, (jobs, bytes))."""
+
+    since = 9
+
+    rows: list[tuple[str, tuple[int, int]]]
+
+
 #: The pieces whose `rows` are the items of a side table. `table` is the table's path in the queue.
 #: `dump` and `Loader` need no code for them, unless the rows have timers or indexes to restore.
 SideTablePiece = (
@@ -533,7 +541,7 @@ SideTablePiece = (
     | ParentIdsPiece
     | FormerParentIdsPiece
 )
-CapacityPiece = SpacePiece | ValuesPiece | OwnedEndingsPiece | ScheduleOwnersPiece
+CapacityPiece = SpacePiece | ValuesPiece | OwnedEndingsPiece | ScheduleOwnersPiece | TubeBasesPiece
 GroupPiece = GroupsPiece | OutdatedGroupsPiece | MembersPiece
 DependencyPiece = ParentPiece | ReplacementsPiece
 TrackingPiece = CancelledPiece | EndingsPiece

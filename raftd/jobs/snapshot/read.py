@@ -167,7 +167,13 @@ class Loader:
                 self._load_groups(piece)
             case p.ParentPiece() | p.ReplacementsPiece():
                 self._load_dependencies(piece)
-            case p.SpacePiece() | p.ValuesPiece() | p.OwnedEndingsPiece() | p.ScheduleOwnersPiece():
+            case (
+                p.SpacePiece()
+                | p.ValuesPiece()
+                | p.OwnedEndingsPiece()
+                | p.ScheduleOwnersPiece()
+                | p.TubeBasesPiece()
+            ):
                 self._load_capacity(piece)
             case p.EndPiece():
                 kept_data_eviction.restore(machine)
@@ -295,6 +301,9 @@ class Loader:
                     machine.tracking.endings.load(*row)
             case p.ScheduleOwnersPiece():
                 machine.schedules.owners.update(piece.rows)
+            case p.TubeBasesPiece():
+                for name, base in piece.rows:
+                    machine.tubes[name].base = base
 
     def _load_groups(self, piece: p.GroupPiece) -> None:
         machine = self._machine

@@ -213,6 +213,8 @@ def _dump_capacity(queue: Queue, max_items: int) -> Iterator[p.Piece]:
     yield from map(p.ValuesPiece, _batches(rows, max_items))
     owners = sorted(queue.schedules.owners.items())
     yield from map(p.ScheduleOwnersPiece, _batches(owners, max_items))
+    bases = ((name, tube.base) for name, tube in queue.policies.tubes.items() if any(tube.base))
+    yield from map(p.TubeBasesPiece, _batches(bases, max_items))
 
 
 def _dump_side_table(queue: Queue, kind: Any, piece_bytes: int) -> Iterator[p.Piece]:

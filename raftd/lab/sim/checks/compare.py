@@ -90,7 +90,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "waiting": [waiter.id for waiter in tube.waiters],
             "paused until": tube.pause_until_ms or None,
             "bytes": tube.bytes,
-            "policy": [tube.version, tube.bucket_full_us, tube.limited_until_ms or None]
+            "policy": [tube.version, tube.bucket_full_us, tube.limited_until_ms or None, tube.base]
             if tube.policy is not None
             else None,
             "put, deleted": [tube.total_jobs, tube.cmd_delete],
@@ -440,7 +440,7 @@ def _describe_tube(model: Model, name: str) -> Description:
         "waiting": [model.waiter_id(waiter) for waiter in model.waiters(name)],
         "paused until": model.pauses.get(name),
         "bytes": sum(len(job["body"]) for job in model.jobs.values() if job["tube"] == name),
-        "policy": [model.policies[name][field] for field in ("version", "next", "limited")]
+        "policy": [model.policies[name][field] for field in ("version", "next", "limited", "base")]
         if name in model.policies
         else None,
         "groups": _describe_model_groups(model, name),

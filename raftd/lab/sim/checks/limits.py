@@ -28,6 +28,9 @@ from raftd.schema.users import Login
 _BACKLOG_BYTES = 40_000
 _NODE = 9_999
 _BODY = bytes(200)
+_FROM_TASK: dict[str, Any] = {"is_follow_up": True, "may_overfill": True}
+#: The number of jobs that a small tube accepts beyond its limit (docs/queues.md: Limits).
+_TUBE_ALLOWANCE = 1_000
 
 
 def check_memory(machine: StateMachine, stored_before_bytes: int, data: bytes) -> None:
@@ -96,7 +99,7 @@ class _Application:
         jobs = self.perform(o.Reserve([tube])).jobs
         for job in jobs:
             name = f"task {job.id}"
-            is_sent = tube == "second" or self.put("second", key=name, is_follow_up=True)
+            is_sent = tube == "second" or self.put("second", key=name, **_FROM_TASK)
             unique = o.Unique(name, replaces=True)
             is_stored = self.put("results;drain", VALUE_DELAY_S * 1_000, unique=unique)
             is_done = self.perform(o.Delete([(job.id, job.token)], _BODY)) == r.UnchangedJobs([])
@@ -119,6 +122,7 @@ def check_drains(original: StateMachine, is_disk_low: bool) -> None:
     for job in list(machine.jobs.values()):
         if type(job) is not Value:
             application.perform(o.CancelJobs([job.id]))
+    _check_full_tube_drains(application)
     policies = [PolicyChange(tube, Policy(retain_ms=60_000)) for tube in ("first", "second")]
     application.perform(o.SetPolicies(policies))
     # The backlog must be large enough for the queue to fall below 90 % of the limit without it.
@@ -134,3 +138,16 @@ def check_drains(original: StateMachine, is_disk_low: bool) -> None:
     for jobs in (32, 1):
         application.fill(jobs=jobs, is_follow_up=True, headers=(("padding", "x" * 2_000),))
     require(machine.space.is_exhausted, "I53", "the allowance is used up, but that is not reported")
+
+
+def _check_full_tube_drains(application: _Application) -> None:
+    """Check that tasks can add to a full tube, but only within its allowance (I28, I53)."""
+    application.perform(o.SetPolicies([PolicyChange("second", Policy(max_jobs=1))]))
+    require(application.put("first", jobs=3), "I53", "the empty queue rejects a put")
+    runs = sum(iter(partial(application.run_next, "first"), False))
+    is_accepted = application.put("second", may_overfill=True) or application.put(
+        "second", jobs=1 + _TUBE_ALLOWANCE - runs + 1, **_FROM_TASK
+    )
+    require(not is_accepted, "I28", "a full tube accepts a producer, or exceeds its allowance")
+    runs += sum(iter(partial(application.run_next, "second"), False))
+    require(runs == 6, "I53", f"3 workflows had {runs} runs")

@@ -54,7 +54,8 @@ def choose_operation(
             return o.DeleteAndPut(random.choice(reserved), [sibling, put][: random.randint(1, 2)])
     if random.random() < 0.3:
         return choose_value(random, body)
-    return replace(put, is_follow_up=random.choice((None, True, True, False)))
+    claim, may_overfill = random.choice(((None, True), (True, True), (True, False), (False, True)))
+    return replace(put, is_follow_up=claim, may_overfill=may_overfill)
 
 
 def choose_import(

@@ -59,11 +59,12 @@ class RequestCost:
     def __init__(self, jobs: int = 0, other: int = 0, memory: int = 0) -> None:
         self.jobs, self.other, self.memory = jobs, other, memory
         self.bodies: list[bytes] = []
-        self.disk = 0
+        self.disk, self.may_overfill = 0, False
         self.growth: dict[str, tuple[int, int]] = {}
 
     def add_put(self, model: Model, put: Any, tubes: list[str]) -> RequestCost:
         self.other += text_bytes(put.key)
+        self.may_overfill |= put.may_overfill
         unique = text_bytes(put.unique[0]) if put.unique else 0
         for tube in tubes:
             if tube not in self.growth and tube not in model.tubes():
@@ -122,7 +123,9 @@ def admit(model: Model, user: access.User | None, cost: RequestCost, is_started:
         return [OUT_OF_MEMORY]
     if not access.admit_put(model, user, cost.jobs, size):
         return [OVER_QUOTA]
-    if not policies.make_room_in_all(model, cost.growth):
+    if not policies.make_room_in_all(model, cost.growth) and not (
+        is_started and cost.may_overfill and _fits_allowances(model, cost)
+    ):
         return [TUBE_FULL]
     access.jobs_created(model, user, cost.jobs, size)
     if model.level < LEVEL:
@@ -130,6 +133,18 @@ def admit(model: Model, user: access.User | None, cost: RequestCost, is_started:
     added = (cost.memory, cost.memory, cost.memory + cost.disk)
     model.usage = [used + more for used, more in zip(model.usage, added, strict=True)]
     return None
+
+
+def _fits_allowances(model: Model, cost: RequestCost) -> bool:
+    for tube in cost.growth.keys() & model.policies.keys():
+        policy, (jobs, size) = model.policies[tube], policies.measure_tube(model, tube)
+        (new_jobs, new_size), (base_jobs, base_size) = cost.growth[tube], policy["base"]
+        max_jobs, max_bytes = policy["max_jobs"], policy["max_bytes"]
+        if max_jobs and jobs + new_jobs - max(max_jobs, base_jobs) > max(max_jobs // 4, 1_000):
+            return False
+        if max_bytes and size + new_size - max(max_bytes, base_size) > max(max_bytes // 4, 1 << 24):
+            return False
+    return True
 
 
 def _check_space(model: Model, cost: RequestCost, is_started: bool) -> Refusal:

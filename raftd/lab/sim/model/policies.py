@@ -138,7 +138,8 @@ def set_all(model: Model, changes: list[Any]) -> list[Any]:
                 if is_same
                 else {"next": 0, "limited": None}
             )
-            fields |= {"version": model.last_version, **kept}
+            base = measure_tube(model, tube) if model.level >= 9 else (0, 0)
+            fields |= {"version": model.last_version, "base": base, **kept}
             model.policies[tube] = fields
         elif model.policies.pop(tube, None) is None:
             continue
@@ -175,6 +176,11 @@ def consume_rate_token(model: Model, tube: str) -> None:
 
 
 # -- size limits --------------------------------------------------------------------------------
+
+
+def measure_tube(model: Model, tube: str) -> tuple[int, int]:
+    sizes = [len(job["body"]) for job in model.jobs.values() if job["tube"] == tube]
+    return len(sizes), sum(sizes)
 
 
 def make_room(model: Model, tube: str, jobs: int, size: int) -> bool:

@@ -40,6 +40,7 @@ class PutFields(NamedTuple):
     is_follow_up: bool | None = None
     is_pinned: bool | None = None
     is_buried: bool = False
+    may_overfill: bool = False
 
 
 def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -> list[Any]:

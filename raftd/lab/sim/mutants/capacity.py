@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from raftd.jobs.capacity import (
     admission,
+    allowances,
     framework_results,
     kept_data_eviction,
     memory_and_disk_limits,
@@ -19,12 +20,17 @@ from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.schema.operations import Put
 
-# -- the bound (I52) ----------------------------------------------------------------------------
+# -- the bounds (I28, I52) ----------------------------------------------------------------------
 
 
 @mutant("started work has no limit", Space, "max_stored_bytes")
 def _started_work_has_no_limit(original: Any) -> Any:
     return property(lambda space: 1 << 60)
+
+
+@mutant("tasks overfill a tube without limit", allowances, "fits_allowance")
+def _tasks_overfill_a_tube_without_limit(original: Any) -> Any:
+    return lambda *arguments: True
 
 
 @mutant("kept data is never evicted", kept_data_eviction, "_find_share")
@@ -57,6 +63,11 @@ def _headers_cost_nothing(original: Any) -> Any:
 
 @mutant("follow-up treated as a producer", admission, "is_follow_up")
 def _follow_up_treated_as_a_producer(original: Any) -> Any:
+    return lambda *arguments: False
+
+
+@mutant("full tube has no allowance", allowances, "fits_allowance")
+def _full_tube_has_no_allowance(original: Any) -> Any:
     return lambda *arguments: False
 
 
