@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.network import NetworkConditions, SimNetwork
 from raftd.lab.sim.environment.scheduler import NodeClock, Scheduler
+from raftd.lab.sim.plan import draw
+from raftd.lab.sim.simulation import Simulation
 from raftd.raft.messages import ReadIndex
 
 
@@ -35,6 +37,20 @@ def test_fast_clock_is_ahead_and_runs_calls_early():
     scheduler.run(2_000_000)
     assert seen == [800_000]
     assert clock.seconds() == 102.5
+
+
+def test_overdue_timer_of_a_suspended_process_can_be_cancelled():
+    simulation, seen = Simulation(draw(1)), []
+    simulation.start(1)
+    process = simulation.running[1]
+    cancelled, kept = (process.later(10, seen.append, name) for name in ("never", "late"))
+    process.stop()
+    simulation.run_for(1)
+    cancelled.cancel()
+    process.resume()
+    simulation.run_for(1_000)
+    assert seen == ["late"]
+    assert not kept.active()
 
 
 class _Node:

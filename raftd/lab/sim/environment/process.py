@@ -303,7 +303,14 @@ class Process:
             self._resume_later()
 
     def later(self, delay_us: int, call: Callable[..., object], *args: object) -> ScheduledCall:
-        return self.world.scheduler.after(delay_us, self.call_soon, call, *args)
+        """Start a timer. As in Twisted, it can be cancelled until it runs, even when overdue."""
+        timer = ScheduledCall(self.world.scheduler.now_us + delay_us, call, args)
+        self.world.scheduler.after(delay_us, self._timer_due, timer)
+        return timer
+
+    def _timer_due(self, timer: ScheduledCall) -> None:
+        if timer.active():
+            self.call_soon(timer.run)
 
     def _tick(self) -> None:
         """Tick the node. Like LoopingCall, skip ticks while the process is suspended."""
