@@ -103,6 +103,12 @@ def conserve_address_space() -> None:
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
+def release_free_memory() -> None:
+    """Return the free pages within the heap to the system. By itself, glibc only trims its end."""
+    with suppress(AttributeError):  # another C library
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def _read_cgroup_limits(proc: Path) -> Iterator[int]:
     """Yield the memory limits of the process's cgroups and their parents, for versions 1 and 2."""
     try:

@@ -16,6 +16,8 @@ large queue, that can exceed an election timeout, and any client could trigger i
 5. Deleted jobs hide the number of new jobs from `Queue.items`. A large queue is therefore also
    collected whenever it has received many jobs.
 6. The young generations are collected by time, and at a higher threshold than Python's default.
+7. While the queue is small, each collection returns the heap's free pages to the system. Otherwise,
+   every outage or burst that needs more buffers than the earlier ones would grow the node for good.
 
 In return, the collector finds no cycle that includes an untracked or a frozen object. The code must
 break such cycles itself:
@@ -39,6 +41,7 @@ from twisted.application import internet
 
 from raftd.common.clock import Reactor
 from raftd.jobs.state import Queue
+from raftd.server.runtime.available_memory import release_free_memory
 
 #: Seconds between collections.
 _INTERVAL_S = 60.0
@@ -89,6 +92,8 @@ class CycleCollector(internet.TimerService):
             gc.collect()
         if queue.items >= _SMALL_QUEUE_ITEMS:
             gc.freeze()
+        else:
+            release_free_memory()
         self._record(queue)
 
     def _record(self, queue: Queue) -> None:

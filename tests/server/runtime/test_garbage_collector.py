@@ -4,8 +4,11 @@ cycles."""
 from __future__ import annotations
 
 import gc
+import platform
+import resource
 import sys
 import weakref
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -45,6 +48,19 @@ def test_objects_of_large_queue_are_frozen(monkeypatch):
     queue.items = 210_000
     collector.collect()
     assert collected.take_calls() == ["collect", "freeze"]
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="requires glibc's allocator")
+def test_collection_returns_the_memory_of_freed_buffers():
+    def measure_bytes():
+        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+
+    collector = CycleCollector(None, lambda: SimpleNamespace(items=0, total_jobs=0))
+    buffers = [b"x" * (32 << 10) for _ in range(2_000)]
+    peak_bytes = measure_bytes()
+    buffers = buffers[49::50]  # those that remain keep the end of the heap in use
+    collector.collect()
+    assert peak_bytes - measure_bytes() > 40 << 20
 
 
 def test_large_queue_from_a_snapshot_is_frozen_without_a_collection(monkeypatch):
