@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from raftd.testing.local_cluster import wait_for
-from tests.frameworks.harness import CeleryWorker
+from tests.frameworks.harness import CeleryWorker, use_up_allowance
 
 celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
 
@@ -79,7 +79,9 @@ def test_worker_continues_if_it_cannot_report_a_failure(worker, pool):
     """The first task cannot store its result, and the second cannot send its errback."""
     if pool == "gevent":
         pytest.importorskip("gevent", reason="requires gevent: pip install gevent")
-    worker.queue.set_policy("results;celery", {"max_bytes": 1})
+    worker.queue.put("results;celery", "filler", delay=3600)
+    worker.queue.set_policy("results;celery", {"max_jobs": 1})
+    use_up_allowance(worker.queue, "results;celery")
     worker.queue.set_policy("celery", {"backoff": [600]})
     settings = {"task_acks_late": True, "worker_prefetch_multiplier": 1}
     worker.start(f"--pool={pool}", result_backend=worker.url, room_timeout_s=0, **settings)
