@@ -104,7 +104,7 @@ def conserve_address_space() -> None:
 
 
 def release_free_memory() -> None:
-    """Return the free pages within the heap to the system. By itself, glibc only trims its end."""
+    """Return free heap pages to the system. glibc returns only those at the end of the heap."""
     with suppress(AttributeError):  # another C library
         ctypes.CDLL(None).malloc_trim(0)
 

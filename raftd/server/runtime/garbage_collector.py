@@ -17,7 +17,7 @@ large queue, that can exceed an election timeout, and any client could trigger i
    collected whenever it has received many jobs.
 6. The young generations are collected by time, and at a higher threshold than Python's default.
 7. While the queue is small, each collection returns the heap's free pages to the system. Otherwise,
-   every outage or burst that needs more buffers than the earlier ones would grow the node for good.
+   a node would keep the memory that it needed for its largest burst or longest outage.
 
 In return, the collector finds no cycle that includes an untracked or a frozen object. The code must
 break such cycles itself:
