@@ -179,8 +179,9 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
 def bench_entries() -> None:
     """Measure how long the state machine takes to apply the largest log entry of each command.
 
-    The queue holds a million jobs, arranged as the worst case for each command. The benchmark runs
-    for a few minutes and requires 2 GB of memory.
+    The queue holds a million jobs, arranged as the worst case for each command. Each entry is
+    applied in three rounds, and its lowest CPU time counts. The benchmark runs for about seven
+    minutes and requires 2 GB of memory.
 
     Exit with status 1 if an entry or a step of a search takes more than 50 ms, the default
     heartbeat interval.

@@ -16,6 +16,7 @@ from itertools import count, islice
 import msgspec
 from rich import box
 from rich.console import Console
+from rich.status import Status
 from rich.table import Table
 
 from raftd.jobs.capacity.allowances import MAX_KEPT_DIVISOR
@@ -55,6 +56,9 @@ _WATCHED_TUBES = 1_000
 #: The limit for an entry or a step of a search, so that it delays at most one heartbeat. A queue of
 #: this size exceeds the processor's caches, so work costs several times more than usual.
 _MAX_ENTRY_MS = HEARTBEAT_MS
+#: A host can stop a virtual machine for 100 ms, which counts as CPU time of the running entry. All
+#: rounds apply the same entries, so only an expensive entry is slow in each of them.
+_ROUNDS = 3
 _HEADERS = tuple((f"name{number}", "v" * 120) for number in range(MAX_HEADERS))
 
 
@@ -696,26 +700,45 @@ _register_search(
 )
 
 
+def _measure_round(size: Size, status: Status, title: str) -> dict[str, list[tuple[int, float]]]:
+    """Run each benchmark on a new queue. Return (commands, CPU seconds) for each of its entries."""
+    gc.unfreeze()
+    gc.collect()  # free the queue of the previous round
+    status.update(f"{title}: filling the queue …")
+    queue = WorstCaseQueue(size)
+    measured = {}
+    for name, benchmark in BENCHMARKS.items():
+        gc.freeze()  # exclude objects left over from earlier measurements
+        status.update(f"{title}: {name} …")
+        measured[name] = list(benchmark(queue))
+    return measured
+
+
+def find_slowest(name: str, rounds: list[list[tuple[int, float]]]) -> SlowestEntry:
+    """Return the slowest entry, where the time of each entry is its lowest in any round."""
+    entries = [min(samples) for samples in zip(*rounds, strict=True)]
+    return SlowestEntry(
+        name,
+        max(commands for commands, _ in entries),
+        max(seconds for _, seconds in entries) * 1000,
+        len(entries),
+    )
+
+
 def measure(size: Size, console: Console) -> list[SlowestEntry]:
     """Return the slowest entry of each kind in a queue of this size."""
     first, second, _ = gc.get_threshold()
     gc.set_threshold(first, second, 1 << 30)  # as on a node (`server/runtime/garbage_collector.py`)
-    with console.status("filling the queue …"):
-        queue = WorstCaseQueue(size)
-    gc.freeze()
-    results = []
-    for name, benchmark in BENCHMARKS.items():
-        gc.freeze()  # exclude objects left over from earlier measurements
-        with console.status(f"{name} …"):
-            measured = list(benchmark(queue))
-        if measured:
-            commands = max(commands for commands, _ in measured)
-            results.append(
-                SlowestEntry(
-                    name, commands, max(seconds for _, seconds in measured) * 1000, len(measured)
-                )
-            )
-    return results
+    with console.status("") as status:
+        rounds = [
+            _measure_round(size, status, f"round {number + 1} of {_ROUNDS}")
+            for number in range(_ROUNDS)
+        ]
+    return [
+        find_slowest(name, [measured[name] for measured in rounds])
+        for name in BENCHMARKS
+        if rounds[0][name]
+    ]
 
 
 def show(results: list[SlowestEntry], console: Console) -> bool:
