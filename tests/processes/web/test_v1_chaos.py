@@ -10,6 +10,7 @@ import random
 import threading
 import time
 from collections import Counter
+from contextlib import ExitStack
 
 import pytest
 
@@ -21,7 +22,7 @@ _PRODUCERS, _WORKERS = 4, 4
 #: Longer than a worker ever needs to delete its job. A job whose reserve reply was lost becomes
 #: ready again after this time.
 _TTR_S = 30
-_PAUSE_S = 0.01  # so that the workers can keep up
+_PAUSE_S = 0.01  # between the puts of a producer
 _JSON = {"Content-Type": "application/json"}
 
 
@@ -33,6 +34,7 @@ class RetryingClient(threading.Thread):
         self.number = number
         self.retries = 0
         self.error: BaseException | None = None
+        self._is_aborted = False
         self._cluster = cluster
         self._is_stopping = stop
         self._random = random.Random(number)
@@ -42,6 +44,7 @@ class RetryingClient(threading.Thread):
         self, method: str, path: str, body: object = None, headers: dict[str, str] | None = None
     ) -> tuple[int, dict] | None:
         """Send a request once. Return its status and reply, None if the outcome is unknown."""
+        assert not self._is_aborted
         try:
             if self._connection is None:
                 node = self._random.choice(self._cluster.nodes)
@@ -71,6 +74,10 @@ class RetryingClient(threading.Thread):
             self.retries += 1
             time.sleep(0.05)  # a stopped node gives no event to wait for
         return reply
+
+    def abort(self) -> None:
+        """End the thread at its next request. After a failure, it would keep pytest running."""
+        self._is_aborted = True
 
     def _disconnect(self) -> None:
         if self._connection is not None:
@@ -138,12 +145,13 @@ def test_http_jobs_are_processed_exactly_once_while_nodes_are_killed(tmp_path, c
     stop_working, stop_putting = threading.Event(), threading.Event()
     choose = random.Random(7)
     kills = 0
-    with ProcessCluster(tmp_path, 3) as cluster:
+    with ProcessCluster(tmp_path, 3) as cluster, ExitStack() as cleanup:
         cluster.leader()
         producers = [Producer(cluster, number, stop_putting) for number in range(_PRODUCERS)]
         workers = [Worker(cluster, 100 + number, stop_working) for number in range(_WORKERS)]
         for client in (*producers, *workers):
             client.start()
+            cleanup.callback(client.abort)
         end_s = time.monotonic() + SECONDS
         while time.monotonic() < end_s:
             victim = choose.choice(cluster.nodes)
@@ -156,7 +164,7 @@ def test_http_jobs_are_processed_exactly_once_while_nodes_are_killed(tmp_path, c
         stop_putting.set()
         for producer in producers:
             producer.join(30)
-        wait_for(lambda: _is_empty(cluster), timeout_s=60, description="an empty queue")
+        _wait_until_drained(cluster)
         stop_working.set()
         for worker in workers:
             worker.join(60)
@@ -183,6 +191,13 @@ def test_http_jobs_are_processed_exactly_once_while_nodes_are_killed(tmp_path, c
         )
 
 
-def _is_empty(cluster: ProcessCluster) -> bool:
-    stats = cluster.read_stats(cluster.leader())
-    return stats["current-jobs-ready"] == stats["current-jobs-reserved"] == "0"
+def _wait_until_drained(cluster: ProcessCluster) -> None:
+    """Wait while the backlog shrinks. On a slow machine, jobs are put twice as fast as they are
+    worked, so no fixed time is enough."""
+
+    def count_jobs() -> int:
+        stats = cluster.read_stats(cluster.leader())
+        return int(stats["current-jobs-ready"]) + int(stats["current-jobs-reserved"])
+
+    while backlog := count_jobs():
+        wait_for(lambda: count_jobs() < backlog, timeout_s=60, description="a smaller backlog")
