@@ -21,7 +21,7 @@ from raftd.server.health import HealthFactory
 from raftd.server.membership.newcomer_service import JoiningNode
 from raftd.server.network import listen_tcp
 from raftd.server.runtime import systemd
-from raftd.server.runtime.available_memory import conserve_address_space
+from raftd.server.runtime.available_memory import limit_thread_memory
 from raftd.server.runtime.periodic import repeat
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity
@@ -61,7 +61,7 @@ class ProcessService(service.MultiService):
 
         super().__init__()
         use_monotonic_time(reactor)
-        conserve_address_space()
+        limit_thread_memory()
         self.config = config
         self._reactor: Any = reactor
         self._cannot_start = cannot_start

@@ -91,16 +91,16 @@ def scale_buffers(limits: Limits, max_memory_bytes: int) -> Limits:
     )
 
 
-def conserve_address_space() -> None:
-    """Make new threads small if the address space is limited.
+def limit_thread_memory() -> None:
+    """Give new threads a shared malloc arena, and small stacks if the address space is limited.
 
-    By default, each thread reserves 8 MiB for its stack and 64 MiB for a malloc arena.
+    By default, each thread reserves 8 MiB for its stack and 64 MiB for an arena of its own, whose
+    end `release_free_memory` cannot free. Python's threads take turns, so they need only one arena.
     """
-    if resource.getrlimit(resource.RLIMIT_AS)[0] == resource.RLIM_INFINITY:
-        return
-    threading.stack_size(_THREAD_STACK_BYTES)
     with suppress(AttributeError):  # only glibc has arenas
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+    if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        threading.stack_size(_THREAD_STACK_BYTES)
 
 
 def release_free_memory() -> None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import platform
 import resource
+import subprocess
+import sys
 
 import pytest
 
@@ -98,3 +101,26 @@ def test_buffers_shrink_only_for_a_small_limit():
 def test_budget_for_replies_follows_the_limit():
     sizes = [scale_buffers(LIMITS, size * MIB).unsent_bytes for size in (1, 112, 500, 8192)]
     assert sizes == [16 * MIB, 32 * MIB, 64 * MIB, 1024 * MIB]
+
+
+_READ_IN_A_THREAD = """
+import pathlib, resource, threading
+from raftd.server.runtime.available_memory import limit_thread_memory, release_free_memory
+
+def measure_bytes():
+    release_free_memory()
+    return int(pathlib.Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+
+limit_thread_memory()
+len(bytes(16 << 20))  # after freeing a large buffer, glibc puts smaller ones on the heap
+before = measure_bytes()
+thread = threading.Thread(target=lambda: [b"x" * (1 << 20) for _ in range(12)])
+thread.start()
+thread.join()
+print(measure_bytes() - before)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="requires glibc's allocator")
+def test_buffers_of_another_thread_are_returned_to_the_system():
+    assert int(subprocess.check_output([sys.executable, "-c", _READ_IN_A_THREAD])) < 2 * MIB
