@@ -180,7 +180,7 @@ def bench_entries() -> None:
     """Measure how long the state machine takes to apply the largest log entry of each command.
 
     The queue holds a million jobs, arranged as the worst case for each command. Each entry is
-    applied in three rounds, and its lowest CPU time counts. The benchmark runs for about seven
+    applied in three rounds, and its lowest CPU time counts. The benchmark runs for five to ten
     minutes and requires 2 GB of memory.
 
     Exit with status 1 if an entry or a step of a search takes more than 50 ms, the default
