@@ -1,7 +1,11 @@
 """A table by job id, in pages.
 
 A dict grows by copying all items to a larger one: with 700,000 jobs this stalls a node for 200 ms.
-Growing a page takes microseconds. A page is removed when it becomes empty.
+Growing a page takes microseconds.
+
+A dict does not shrink when items are deleted, and a page of old ids receives no new ones. A single
+buried or delayed job could thus keep 300 KB, which the memory limit does not count. A page is
+therefore replaced with a copy when most of it is unused, and removed when it becomes empty.
 """
 
 from __future__ import annotations
@@ -12,6 +16,11 @@ from typing import TypeVar
 
 #: The capacity of a dict with 2¹⁴ slots, so that a full page wastes no memory.
 _PAGE_IDS = 10_922
+#: A page is copied when it takes more bytes per item than this. A full page takes 27, and a dict
+#: that has just grown takes up to 110.
+_MAX_ITEM_BYTES = 160
+#: The additional bytes that any page may take, so that the smallest dicts are not copied.
+_SLACK_BYTES = 512
 
 T = TypeVar("T")
 
@@ -71,6 +80,8 @@ class IdTable(MutableMapping[int, T]):
         self.count -= 1
         if not page:
             del self._pages[id // _PAGE_IDS]
+        elif page.__sizeof__() > _MAX_ITEM_BYTES * len(page) + _SLACK_BYTES:
+            self._pages[id // _PAGE_IDS] = dict(page)
 
     def __len__(self) -> int:
         return self.count

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from random import Random
 
 import pytest
@@ -60,3 +61,24 @@ def test_new_jobs_are_in_order_of_their_ids():
     for id in range(1, 100_000):
         table[id] = [id]
     assert list(table) == list(range(1, 100_000))
+
+
+@pytest.mark.parametrize("is_shuffled", [False, True])
+@pytest.mark.parametrize("remaining_one_in", [3, 10, 100, 10_000])
+def test_jobs_that_outlast_a_backlog_do_not_keep_its_memory(remaining_one_in, is_shuffled):
+    ids = list(range(1, 50_001))
+    deleted = [id for id in ids if id % remaining_one_in]
+    if is_shuffled:
+        Random(1).shuffle(deleted)
+    table = IdTable()
+    tracemalloc.start()
+    try:
+        table.add_all(ids, ids)
+        for id in deleted:
+            del table[id]
+        size_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert size_bytes < 160 * len(table) + 5_000
+    remaining = ids[remaining_one_in - 1 :: remaining_one_in]
+    assert list(table.items()) == [(id, id) for id in remaining]
