@@ -134,8 +134,11 @@ class Channel(virtual.Channel):
 
     def _bounded(self, timeout_s: float | None = None) -> Client:
         """Return a client whose requests fail after `timeout_s` or the connection's timeout."""
-        timeout_s = timeout_s or self._transport.client.connect_timeout
-        return bound_outside_worker(self._client, timeout_s)
+        # If kombu reconnects to declare a queue, it then publishes on the old channel. After a
+        # connection error, it repeats the publish on the new one.
+        if (connection := self._transport.client) is None:
+            raise Unreachable("the connection of this channel is closed")
+        return bound_outside_worker(self._client, timeout_s or connection.connect_timeout)
 
     def _own_name(self, queue: str) -> str:
         """Return the name under which the cluster stores a queue of this connection.

@@ -23,6 +23,7 @@ from raftd.client.calls import tubes as tube_calls  # noqa: E402
 from raftd.kombu import from_tube, to_tube  # noqa: E402
 from raftd.kombu.transport import _find_url  # noqa: E402
 from raftd.testing.local_cluster import free_ports, wait_for  # noqa: E402
+from tests.client.harness import reject_operations  # noqa: E402
 
 
 @pytest.fixture
@@ -404,9 +405,11 @@ def test_queues_of_a_failed_process_are_removed(node_url, raftd):
         kombu.Queue("orphan-3", exchange, expires=1),
         kombu.Queue("survivor", exchange),
     ]
-    with kombu.Connection(node_url) as connection:
+    # Celery's pooled connections use the shared client in other tests, so it must stay open.
+    own = Client(node_url)
+    with patch.object(Client, "shared", return_value=own), kombu.Connection(node_url) as connection:
         connection.Producer(exchange=exchange).publish(1, declare=queues)
-        connection.transport.raftd.close()
+        own.close()
         wait_for(lambda: not any("orphan-" in tube.tube for tube in raftd.tubes()))
     assert raftd.stats("survivor").ready == 1
 
@@ -455,6 +458,29 @@ def test_consumers_of_closed_connections_can_be_cancelled(connection):
     consumer.consume()
     connection.collect()
     consumer.cancel()
+
+
+@pytest.mark.parametrize("exchange", ["", "reconnected"])
+def test_publish_continues_after_its_declaration_has_reconnected(connection, monkeypatch, exchange):
+    """kombu then publishes on the channel of the closed connection."""
+    name = str(uuid4())
+    queue = kombu.Queue(name, kombu.Exchange(exchange), name)
+    errors = iter([Unreachable("no leader")])
+    reject_operations(monkeypatch, lambda _: next(errors, None))
+    connection.Producer().publish(
+        "once", routing_key=name, exchange=exchange, declare=[queue], retry=True
+    )
+    assert not list(errors)
+    assert bodies(receive(connection, queue, count=2)) == ["once"]
+
+
+def test_channel_of_a_closed_connection_raises_connection_errors(connection):
+    producer = kombu.Producer(connection.default_channel)
+    connection.collect()
+    with pytest.raises(Unreachable, match="closed"):
+        producer.publish("late", routing_key="late")
+    with pytest.raises(Unreachable, match="closed"):
+        producer.channel.queue_declare("late", passive=True)
 
 
 def test_forked_process_gets_its_own_client(node_url):
