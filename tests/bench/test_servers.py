@@ -206,7 +206,7 @@ def test_metrics_requests_ignore_proxy_variables(tmp_path, monkeypatch):
     monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{free_ports(1)[0]}")
     monkeypatch.setenv("no_proxy", "")
     with RaftdServer(tmp_path, 1) as server:
-        assert server.counts().fsyncs
+        assert server.counts().loop_iterations
 
 
 def test_raftd_with_tls(tmp_path):

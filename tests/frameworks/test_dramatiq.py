@@ -114,10 +114,10 @@ def test_priority_and_flush(broker, raftd):
 def test_options_of_actors_and_messages_apply_to_their_jobs(broker, raftd):
     options = {"broker_headers": {"tenant": "17"}, "broker_time_limit": 1500, "broker_priority": 1}
     options["broker_group"] = 0
-    actor = dramatiq.actor(print, broker=broker, actor_name="a", queue_name="options", **options)
+    actor = dramatiq.actor(print, broker=broker, actor_name="a", queue_name="actors", **options)
     actor.send()
     actor.send_with_options(time_limit=1, **dict.fromkeys(options))
-    jobs = raftd.find("options")
+    jobs = raftd.find("actors")
     found = [(job.group, job.headers, job.time_limit, job.priority) for job in jobs]
     assert found == [("0", {"tenant": "17"}, 1.5, 64_536), ("", {}, None, 65_536)]
 

@@ -871,6 +871,7 @@ INVALID_PUTS = [
 
 @pytest.fixture(scope="module")
 def listener() -> Listener:
+    """A listener that is shared by tests that create no job."""
     return create_listener()[1]
 
 
@@ -1017,7 +1018,8 @@ def test_cross_site_requests_are_rejected(listener):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
-def test_json_body_can_have_a_byte_order_mark(listener, encoding):
+def test_json_body_can_have_a_byte_order_mark(encoding):
+    _, listener = create_listener()
     body = '{\r\n"body": "größer"\r\n}\r\n'.encode(encoding)
     status, stored = listener.request("POST", PUT, body, JSON)
     assert status == 201

@@ -48,7 +48,7 @@ def run_in_pipe(cluster: LocalCluster, commands: bytes, status: int = 0) -> tupl
 def test_pipe_gets_all_replies(cluster):
     stats, _ = run_in_pipe(cluster, b"stats\n")
     assert stats.startswith(b"OK ")
-    assert b"\ncurrent-jobs-ready: 0\n" in stats
+    assert b"\nnode: 1\n" in stats
     commands = (
         b"use pipe\r\nput 0 0 60 5\r\nhel\nx\r\nput 5 0 60\nno size given\n\nwatch pipe\n"
         b"peek-ready\nreserve\nreserve-with-timeout 1\nnonsense\n"

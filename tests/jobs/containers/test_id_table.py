@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import tracemalloc
 from random import Random
 
@@ -76,9 +77,12 @@ def test_jobs_that_outlast_a_backlog_do_not_keep_its_memory(remaining_one_in, is
         table.add_all(ids, ids)
         for id in deleted:
             del table[id]
-        size_bytes, _ = tracemalloc.get_traced_memory()
+        snapshot = tracemalloc.take_snapshot()
     finally:
         tracemalloc.stop()
-    assert size_bytes < 160 * len(table) + 5_000
+    # Threads of other tests also allocate memory.
+    traces = snapshot.filter_traces([tracemalloc.Filter(True, inspect.getfile(IdTable))]).traces
+    size_bytes = sum(trace.size for trace in traces)
+    assert 0 < size_bytes < 160 * len(table) + 5_000
     remaining = ids[remaining_one_in - 1 :: remaining_one_in]
     assert list(table.items()) == [(id, id) for id in remaining]

@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -227,23 +227,20 @@ def _make_hello() -> bytes:
 NODE_2_HELLO = _make_hello()
 
 
-def test_1000_unfinished_handshakes_do_not_block_clients(cluster):
+def test_1000_unfinished_handshakes_do_not_block_clients(tmp_path):
+    """The test has its own cluster, because it uses up the log messages for its address."""
     half = b"\x16\x03\x01\x02\x00\x01"
-    connections = []
-    try:
-        for number in range(1_000):
-            connection = socket.create_connection(
-                cluster.address(3, ("line", "client", "http", "peer")[number % 4]), timeout=5
-            )
-            if number % 10:
-                connection.sendall(half)
-            connections.append(connection)
-        with Client(cluster.url(3), timeout=10) as queue:
-            assert queue.put("meanwhile", "x") > 0
-    finally:
-        for connection in connections:
-            connection.close()
-    assert cluster.leader()
+    with SecureCluster(tmp_path, 3) as cluster:
+        cluster.leader()
+        with ExitStack() as connections:
+            for number in range(1_000):
+                address = cluster.address(3, ("line", "client", "http", "peer")[number % 4])
+                connection = connections.enter_context(socket.create_connection(address, timeout=5))
+                if number % 10:
+                    connection.sendall(half)
+            with Client(cluster.url(3), timeout=10) as queue:
+                assert queue.put("meanwhile", "x") > 0
+        assert cluster.leader()
 
 
 # -- files ------------------------------------------------------------------------------------

@@ -51,16 +51,18 @@ def client(request, tmp_path_factory) -> Iterator[TopicClient]:
             lambda: (stats := cluster.stats(node)) and stats["leader"] == str(leader),
             description="the leader known to the node",
         )
-        yield TopicClient(cluster, node)
+        client = TopicClient(cluster, node)
+        assert client.ask("GET", "/topic") == (200, {"success": True, "topics": []})
+        yield client
 
 
 def test_topics_are_listed_in_order_of_creation(client):
-    assert client.ask("GET", "/topic") == (200, {"success": True, "topics": []})
+    earlier = client.ask("GET", "/topic")[1]["topics"]
     for topic in ("zebra", "apple", "mango"):
         assert client.put_topic(topic) == (200, YES)
     assert client.ask("GET", "/topic") == (
         200,
-        {"success": True, "topics": ["zebra", "apple", "mango"]},
+        {"success": True, "topics": [*earlier, "zebra", "apple", "mango"]},
     )
 
 
