@@ -45,10 +45,13 @@ def test_disk_usage_is_bounded_and_a_restart_loads_the_snapshot(tmp_path, capsys
         for _ in range(20):
             delete_many(client, put_many(client, 100, 10_000))
             largest = max(largest, measure_disk(tmp_path / "data"))
-        # Entries that arrive while a snapshot is written exceed the limit, so measure under little
-        # load.
+        # Entries that arrive while a snapshot is written exceed the limit, and remain until two
+        # more snapshots are written. Measure under a light load that still causes snapshots.
         wait_for(
-            lambda: client.delete(client.put(b"")) and measure_disk(tmp_path / "data") < 6 * BOUND,
+            lambda: (
+                client.delete(client.put(bytes(10_000)))
+                and measure_disk(tmp_path / "data") < 6 * BOUND
+            ),
             description="a small data directory",
         )
         client.close()
