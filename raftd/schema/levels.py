@@ -24,7 +24,7 @@ _T = TypeVar("_T")
 #: The newest feature level that this version supports. A feature that an older version would reject
 #: or apply differently is assigned a level, and is used only when the cluster has reached it
 #: (docs/upgrades.md).
-FEATURE_LEVEL = 9
+FEATURE_LEVEL = 10
 
 #: Minimum feature level for client sessions.
 CLIENTS_LEVEL = 3
@@ -65,6 +65,19 @@ VERSION_0_3_LEVEL = 8
 
 #: Minimum feature level for the log entries, fields and effects that are new in version 0.4.
 VERSION_0_4_LEVEL = 9
+
+#: From this level on, nodes compare their states.
+COMPARISON_LEVEL = 10
+
+#: From this level on, the state does not depend on the version that freed an expired unique key.
+KEY_EXPIRY_LEVEL = 10
+
+#: From this level on, setting an unchanged schedule has no effect, and a one-time schedule waits
+#: for room in its tube.
+SCHEDULE_UPDATE_LEVEL = 10
+
+#: From this level on, each job that leaves the queue is counted and has an outcome.
+DEPARTURES_LEVEL = 10
 
 
 class Since(NamedTuple):
