@@ -56,6 +56,7 @@ tests:
       - {series: 'raftd_memory_limit_bytes{instance="1"}', values: '100x140'}
       - {series: 'raftd_snapshot_failing_seconds{instance="1"}', values: '0x70 0+60x70'}
       - {series: 'raftd_damaged_body_files_total{instance="1"}', values: '0x100 1x40'}
+      - {series: 'raftd_state_divergences_total{instance="1"}', values: '0x100 1x40'}
       - {series: 'raftd_client_connections{instance="1"}', values: '70x70 90x70'}
       - {series: 'raftd_client_connections_limit{instance="1"}', values: '100x140'}
       - {series: 'raftd_certificate_expiry_seconds{instance="1"}', values: '2000000x70 86400x70'}
@@ -78,6 +79,7 @@ tests:
           - {labels: '{alertname="RaftdMemoryNearLimit", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdSnapshotsFail", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdBodyFileDamaged", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdStateDiverged", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdConnectionsNearLimit", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdCertificateExpires", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdClockDiffers", instance="1"}', value: 1}
@@ -90,6 +92,8 @@ tests:
       - {series: 'raftd_puts_refused{cluster="a", instance="2"}', values: '0x40 1x40'}
       - {series: 'raftd_lost_jobs{cluster="a", instance="1"}', values: '0x36 2x3 2x40'}
       - {series: 'raftd_lost_jobs{cluster="a", instance="2"}', values: '0x40 1x40'}
+      - {series: 'raftd_state_disputed{cluster="a", instance="1"}', values: '0x40 1x40'}
+      - {series: 'raftd_state_disputed{cluster="a", instance="2"}', values: '0x40 1x40'}
       - {series: 'raftd_elections_total{cluster="a", instance="1"}', values: '1x40 1+0.4x40'}
       - {series: 'raftd_elections_total{cluster="a", instance="2"}', values: '1x40 1+0.4x40'}
       - series: 'raftd_refusals_total{cluster="a", instance="1", reason="failed-login"}'
@@ -117,6 +121,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="RaftdPutsRefused", cluster="a"}', value: 1}
           - {labels: '{alertname="RaftdJobsLost", cluster="a"}', value: 1}
+          - {labels: '{alertname="RaftdStateDisputed", cluster="a"}', value: 1}
           - {labels: '{alertname="RaftdElections", cluster="a"}', value: 1}
           - {labels: '{alertname="RaftdLoginsFail", cluster="a"}', value: 1}
           - {labels: '{alertname="RaftdQueueGrows", cluster="a"}', value: 1}

@@ -134,6 +134,23 @@ groups:
           description: >-
             Start the nodes that are down. `raftd scrub` lists the jobs
             (see `raftd docs troubleshooting`).
+      - alert: RaftdStateDiverged
+        expr: raftd_state_diverged == 1 or increase(raftd_state_divergences_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The state of {{ $labels.instance }} has differed from that of the majority"
+          description: >-
+            The node is rebuilt from the others. Its clients may have received wrong replies
+            (see `raftd docs troubleshooting states`).
+      - alert: RaftdStateDisputed
+        expr: max by (job, cluster) (raftd_state_disputed) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The nodes have different states, and no majority agrees"
+          description: >-
+            Jobs may be lost or run twice. Start all members and run `raftd scrub`
+            (see `raftd docs troubleshooting states`).
       - alert: RaftdPutsRefused
         expr: max by (job, cluster) (raftd_puts_refused) == 1
         labels: {severity: critical}

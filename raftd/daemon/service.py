@@ -248,6 +248,7 @@ class RaftdService(service.MultiService):
                 find_call_soon(self._reactor),
                 self._reschedule_tick,
                 self._fatal,
+                self._snapshot_writer.compute,
                 boot_clock(),
             ),
             self._peers,

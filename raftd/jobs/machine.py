@@ -34,6 +34,7 @@ from raftd.jobs.model.session import GatewayState
 from raftd.jobs.policies import job_expiry
 from raftd.jobs.sessions import clients, connections, subscriptions
 from raftd.jobs.snapshot.disposal import clear_in_steps
+from raftd.jobs.snapshot.hashes import is_comparable, summarize
 from raftd.jobs.snapshot.write import dump
 from raftd.jobs.state import AddressedReply, Queue
 from raftd.jobs.workflows import groups
@@ -261,6 +262,8 @@ class StateMachine(Queue):
         ]
         waiting = sorted((gateway.node, gateway.waiting) for gateway in self.gateways.values())
         state = [list(dump(self, omit_locations=True)), list(self.timers), derived, waiting]
+        if is_comparable(self):
+            state.append([summarize(self)])
         return sha256(msgspec.msgpack.encode(state)).hexdigest()
 
 

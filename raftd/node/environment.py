@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from random import Random
 from typing import NamedTuple, Protocol
 
@@ -12,6 +12,10 @@ from raftd.node.wall_clock import NO_BOOT_CLOCK, BootClock
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import RoleChange
 from raftd.wire.peer import PeerMessage
+
+#: Runs a generator in a child process, on the state as of the call. The callback receives its last
+#: result, or None if the process has failed.
+Compute = Callable[[Callable[[], Iterator[bytes]], Callable[[bytes | None], None]], None]
 
 
 class Environment(NamedTuple):
@@ -29,6 +33,7 @@ class Environment(NamedTuple):
     call_soon: Callable[..., object]
     schedule_earlier: Callable[[float], None]
     fail: Callable[[BaseException], None]
+    compute: Compute
     boot_clock: BootClock = NO_BOOT_CLOCK
 
 

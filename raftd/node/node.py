@@ -21,6 +21,8 @@ from raftd.node.bodies.fetch_from_peer import BodyCopies
 from raftd.node.bodies.held_replies import HeldReplies
 from raftd.node.bodies.reader import BodyReader
 from raftd.node.bodies.scrub import Scrub
+from raftd.node.comparison.rebuild import Rebuild
+from raftd.node.comparison.reports import StateComparison
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment, Observer, Transport
 from raftd.node.gateway.job_waits import JobWaits
@@ -70,6 +72,7 @@ from raftd.wire.peer import (
     PeerStatusRequest,
     Refusal,
     RefusalCode,
+    StateReport,
 )
 
 #: Ticks between polls for background work: leader proposals, snapshots and operator requests. An
@@ -129,7 +132,18 @@ class Node(NodeState):
         self.body_copies = BodyCopies(self, reader, transport)
         self._held_replies = HeldReplies(self, self.body_copies)
         run_later = partial(environment.clock.callLater, 0, self._call_or_abort)
-        self._replica = Replica(self, self._held_replies, observer, self.wake, run_later)
+        self.levels = FeatureLevels(self, environment.call_soon)
+        self.comparison = StateComparison(
+            self,
+            transport,
+            self.levels,
+            environment.compute,
+            self._run_callback,
+            observer.message_logged,
+        )
+        self._replica = Replica(
+            self, self._held_replies, self.comparison, observer, self.wake, run_later
+        )
         self._clocks = SystemClocks(
             environment.boot_clock,
             opened.identity.clocks,
@@ -153,7 +167,6 @@ class Node(NodeState):
             lambda delay_s, *call: environment.clock.callLater(delay_s, self._run_callback, *call),
         )
         self._admission = Admission(config, self.raft, store)
-        self.levels = FeatureLevels(self, environment.call_soon)
         self.positions = Positions(
             self, transport, self.levels, int(environment.wall_s() * 1e6), self.wake
         )
@@ -177,7 +190,15 @@ class Node(NodeState):
             observer.message_logged,
         )
         self.repair = self.compaction.repair
-        self.scrub = Scrub(self, self.repair, environment, self._run_callback)
+        self.rebuild = Rebuild(
+            self,
+            self.compaction,
+            self._replica.restart_gateway,
+            self._run_callback,
+            observer.message_logged,
+        )
+        self.comparison.on_divergence = self.rebuild.start
+        self.scrub = Scrub(self, self.repair, self.comparison, environment, self._run_callback)
         self._administration = Administration(self.raft, transport.send)
         self.wall_clock = ClockSkewMonitor(
             self.raft, self._clocks, transport.send, observer.message_logged
@@ -395,6 +416,8 @@ class Node(NodeState):
             self.body_copies.tick()
             self.repair.tick()
             self.scrub.tick()
+            self.comparison.poll()
+            self.rebuild.poll()
             self.positions.poll(now_ms)
             self._settings.poll()
             self.memory.poll()
@@ -449,6 +472,9 @@ class Node(NodeState):
                 self.statuses.receive(sender, message)
             case BodyRequest() | BodyReply():
                 self.body_copies.receive(sender, message)
+            case StateReport():
+                self.comparison.receive(sender, message)
+                self.rebuild.peer_reported(sender, message.diverged_index)
             case _:
                 self.raft.step(sender, message)
         self.wake()
@@ -467,7 +493,7 @@ class Node(NodeState):
         raft, gateway, forwards = self.raft, self.gateway, self._forwards
         if raft.room.is_limited and can_propose(raft, self.machine):
             self._proposals.check_disk_space(self.machine)  # before a follower refuses entries
-        if raft.room.is_full:
+        if raft.room.is_full or raft.diverged_index:
             gateway.abandon_waiting()
         if gateway.deferred or gateway.abandoned:
             gateway.resume_sessions()
@@ -531,7 +557,8 @@ class Node(NodeState):
             for fetch in ready.fetches:
                 self.compaction.fetch(fetch, self.levels.find(fetch.peer))
             for sender, chunk in ready.chunks:
-                self.compaction.receive(sender, chunk)
+                if not self.rebuild.is_keeping:  # the leader asks again
+                    self.compaction.receive(sender, chunk)
             for state in ready.reads:
                 self._reads.confirmed(state)
         if ready.apply:

@@ -9,6 +9,7 @@ from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level
 from raftd.node.bodies.held_replies import HeldReplies
+from raftd.node.comparison.reports import StateComparison
 from raftd.node.environment import Observer
 from raftd.node.state import NodeState
 from raftd.raft.membership import decode
@@ -29,12 +30,14 @@ class Replica:
         self,
         node: NodeState,
         held_replies: HeldReplies,
+        comparison: StateComparison,
         observer: Observer,
         wake: Callable[[], None],
         run_later: Callable[..., object],
     ) -> None:
         self._node = node
         self._held_replies = held_replies
+        self._comparison = comparison
         self._observer = observer
         self._wake = wake
         self._run_later = run_later
@@ -51,6 +54,8 @@ class Replica:
                 # The next iteration applies the rest.
                 break
             applied += 1
+            if entry.time_ms >= self._comparison.next_ms:
+                self._comparison.record(entry.time_ms)
             # After a restart, the log also contains commands from earlier incarnations, whose
             # replies must not be delivered.
             is_own = node.is_gateway_open
@@ -92,6 +97,7 @@ class Replica:
         node.machine = machine
         check_level(machine.level, node.config.level)
         node.job_events.follow(machine)
+        self._comparison.state_replaced()
         self._state_changed()
         node.gateway.snapshot_installed(machine, node.raft.now_ms)
         self._reopen_gateway()

@@ -60,6 +60,11 @@ class NodeState:
             random,
             opened.config_entries,
         )
+        if opened.base.index <= identity.diverged_index:
+            self.raft.diverged_index = identity.diverged_index
+        #: Whether a child process is computing the digest of the state. Like a snapshot's process,
+        #: it can double the memory in use, so the two never run at the same time.
+        self.is_hashing = False
         #: Work budgets for the current loop iteration, in steps.
         self.budgets = LoopBudgets(config.limits)
         self.gateway = Gateway(
@@ -201,6 +206,11 @@ class NodeState:
     def is_disk_full(self) -> bool:
         """Whether this node stores no entries for lack of disk space, and so serves no clients."""
         return self.raft.room.is_full
+
+    @property
+    def is_diverged(self) -> bool:
+        """Whether this node applies no entries until it is rebuilt, and so serves no clients."""
+        return self.raft.diverged_index > 0
 
     @property
     def free_bytes(self) -> int:

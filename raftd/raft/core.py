@@ -305,17 +305,25 @@ class Raft(RaftState):
         if self.is_installing:
             return False
         self.commit_snapshot(snapshot)
-        self.is_installing = self.role is Role.FOLLOWER and snapshot.index > self.log.commit_index
+        self.is_installing = self.role is Role.FOLLOWER and snapshot.index > self.reachable_index
         self.output.chunks.clear()
         return self.is_installing
 
     def installed(self, snapshot: Snapshot, base: Base, configuration: Configuration) -> None:
-        """Replace the log after the snapshot has been installed durably (R29)."""
+        """Continue after a snapshot that has been installed durably (R29).
+
+        A diverged node may have acknowledged later entries, so it keeps a log that matches.
+        """
         assert self.is_installing, "`begin_installation` has suspended the log (R30)"
         self.is_installing = False
         self.snapshot = snapshot
-        self.log = Log((), base, memory_bytes=self.config.limits.log_memory_bytes)
-        self.membership = Membership(configuration, base.index, ())
+        self.diverged_index = 0
+        if self.has_last_entry(snapshot):
+            self.log.fetching = None
+            self.applied(snapshot.index)
+        else:
+            self.log = Log((), base, memory_bytes=self.config.limits.log_memory_bytes)
+            self.membership = Membership(configuration, base.index, ())
         self.room.refused_bytes = 0
         if self.leader not in (0, self.node):
             self._follower.acknowledge(self.leader)
@@ -338,7 +346,10 @@ class Raft(RaftState):
         output, log = self.output, self.log
         return bool(
             log.submitted_index < log.last_index
-            or (log.applied_index < log.commit_index and not (self.is_installing or log.fetching))
+            or (
+                log.applied_index < log.commit_index
+                and not (self.is_installing or log.fetching or self.diverged_index)
+            )
             or output.send_now
             or output.send_after_persist
             or output.reads
@@ -357,7 +368,9 @@ class Raft(RaftState):
         if writes.is_hard_state_new or log.submitted_index < log.last_index:
             ready.persist = self._collect_persist()
         ready.after = writes.last_in_flight
-        if log.applied_index < log.commit_index and not (self.is_installing or log.fetching):
+        if self.diverged_index:
+            log.applied(log.applied_index)  # evict entries from memory
+        elif log.applied_index < log.commit_index and not (self.is_installing or log.fetching):
             ready.apply = log.next_to_apply(self.config.limits.apply_entries, MAX_APPLY_BYTES)
             if not ready.apply:
                 log.fetching = EntriesFetch(self.node, log.applied_index + 1)

@@ -149,7 +149,7 @@ class Follower:
         if raft.is_installing:
             return
         raft.commit_snapshot(snapshot)
-        if snapshot.index <= raft.log.commit_index:
+        if snapshot.index <= raft.reachable_index:
             self.acknowledge(sender)
             return
         # R31: a chunk does not change the commit index. The transfer may still fail, and this node

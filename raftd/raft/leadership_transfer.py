@@ -1,4 +1,4 @@
-"""Leadership transfer (R32): on request, or because the disk of the leader is filling up."""
+"""Leadership transfer (R32): on request, or because of the leader's disk space or state."""
 
 from __future__ import annotations
 
@@ -60,8 +60,14 @@ class Leadership:
 
     def find_transfer_target(self) -> int:
         """Return the active voter with the most complete log, or 0 if no voter is active."""
-        active = filter(self._replication.is_active, sorted(self._raft.membership.latest.voters))
-        return max(active, key=lambda peer: self._replication.progress[peer].match_index, default=0)
+        followers = self._replication.progress
+        return max(self._list_successors(), key=lambda peer: followers[peer].match_index, default=0)
+
+    def _list_successors(self) -> list[int]:
+        """Return the active voters whose state has not diverged."""
+        replication = self._replication
+        active = filter(replication.is_active, sorted(self._raft.membership.latest.voters))
+        return [peer for peer in active if not replication.progress[peer].has_diverged]
 
     def advance_transfer(self) -> None:
         """Send TimeoutNow once the target has the whole log."""
@@ -73,30 +79,30 @@ class Leadership:
             self._raft.send(self.transfer_target, TimeoutNow(self._raft.term))
 
     def tick(self) -> None:
-        """Cancel a transfer that has timed out, and start one if the disk is filling up."""
+        """Cancel a transfer that has timed out, and start one if this node is unfit to lead."""
         if self.transfer_target and self._raft.tick_count >= self.timeout_tick:
             self.transfer_target = 0
-        if self._raft.room.is_limited:
+        if self._raft.room.is_limited or self._raft.diverged_index:
             self._hand_over()
 
     # -- disk space ---------------------------------------------------------------------------
 
     def _hand_over(self) -> None:
-        """Transfer leadership to a voter with more room, if only the reserve is left (R37)."""
+        """Transfer leadership if only the reserve is left (R37) or the state diverged (R38)."""
         raft, room, followers = self._raft, self._raft.room, self._replication.progress
         if self.transfer_target or raft.tick_count < self._hand_over_tick:
             return
         is_in_reserve = raft.is_low_on_disk and room.free_bytes < room.reserve_bytes
-        if not (is_in_reserve or room.refused_bytes):
+        is_urgent = room.refused_bytes or raft.diverged_index
+        if not (is_in_reserve or is_urgent):
             return
         # Nodes that are all low on disk space would otherwise keep handing over to each other.
         candidates = [
             peer
-            for peer in sorted(raft.membership.latest.voters)
-            if self._replication.is_active(peer)
-            and self._replication.is_caught_up(peer)
+            for peer in self._list_successors()
+            if self._replication.is_caught_up(peer)
             and not followers[peer].is_full
-            and (room.refused_bytes or not followers[peer].is_low_on_disk)
+            and (is_urgent or not followers[peer].is_low_on_disk)
         ]
         if candidates:
             self._hand_over_tick = raft.tick_count + 4 * raft.election_ticks

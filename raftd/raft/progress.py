@@ -14,6 +14,7 @@ SNAPSHOT, it sends chunks of the newest snapshot, a few at a time. If the transf
 for an election timeout, the leader asks the follower where to resume.
 
 A follower whose disk is full stays in PROBE, and is offered each snapshot that is ahead of its log.
+A follower whose state has diverged stays in SNAPSHOT until it reports that it has been rebuilt.
 """
 
 from __future__ import annotations
@@ -119,6 +120,8 @@ class Progress:
         self.is_low_on_disk = False
         #: Whether the follower refuses entries for lack of disk space (R37).
         self.is_full = False
+        #: Whether the follower needs a snapshot because its state has diverged (R38).
+        self.has_diverged = False
         #: The latest read round that the follower has confirmed.
         self.read_round = 0
         #: Whether to send an AppendEntries even without entries: a heartbeat, a new commit index or
@@ -178,11 +181,11 @@ class Progress:
         self.transfer = None
 
     def send_snapshot(self, snapshot: Snapshot) -> SnapshotTransfer:
-        """Start sending a snapshot, because the log no longer has the next entries."""
+        """Start sending a snapshot, because entries cannot bring the follower up to date."""
         self.state = _SNAPSHOT
         self._clear()
         self.transfer = SnapshotTransfer(snapshot, self._limits.snapshot_chunk_bytes)
-        self.next_index = snapshot.index + 1
+        self.next_index = max(snapshot.index, self.match_index) + 1
         return self.transfer
 
     def link_changed(self) -> None:
@@ -213,7 +216,9 @@ class Progress:
         if has_advanced:
             self.match_index = index
         if self.state is _PROBE or (
-            self.state is _SNAPSHOT and self.match_index + 1 >= first_index
+            self.state is _SNAPSHOT
+            and self.match_index + 1 >= first_index
+            and not self.has_diverged
         ):
             self._clear()
             self.state = _REPLICATE

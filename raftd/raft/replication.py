@@ -182,6 +182,8 @@ class Replication:
             or (progress.is_snapshot_refused and transfer.snapshot != snapshot)
         ):
             transfer = progress.send_snapshot(snapshot)
+        if self._raft.diverged_index:
+            return  # R38: the snapshot may contain the diverged state
         if not transfer.is_offset_requested:
             transfer.is_offset_requested = True
             self._raft.send(peer, InstallSnapshot(self._term, transfer.snapshot, 0, b""))
@@ -247,6 +249,16 @@ class Replication:
             and 0 <= message.stored_bytes <= transfer.snapshot.size_bytes
         ):
             transfer.acknowledged(message.stored_bytes)
+
+    def divergence_reported(self, peer: int, index: int) -> None:
+        """Send `peer` a snapshot after entry `index`, if there is one. 0 ends the request (R38)."""
+        progress, snapshot = self.progress.get(peer), self._raft.snapshot
+        if progress is None:
+            return
+        progress.has_diverged = index > 0
+        is_sending = progress.transfer is not None and progress.transfer.snapshot.index > index
+        if snapshot is not None and 0 < index < snapshot.index and not is_sending:
+            progress.send_snapshot(snapshot)
 
     def take_active_peers(self) -> set[int]:
         """Return the peers that have replied since the last call.

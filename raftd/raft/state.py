@@ -79,6 +79,8 @@ class RaftState:
         self.snapshot: Snapshot | None = None
         #: Whether a complete snapshot from the leader is being installed (R30).
         self.is_installing = False
+        #: The last applied entry of a state that must be replaced, or 0. Set by the caller (R38).
+        self.diverged_index = 0
         #: Whether disk space is low. Set by the caller and reported to the leader.
         self.is_low_on_disk = False
         #: Whether to report low disk space because memory is low. Set by the caller.
@@ -106,6 +108,11 @@ class RaftState:
         previous leader, so a read could miss an acknowledged write.
         """
         return self.is_leader and self.log.commit_index >= self.first_index_in_term
+
+    @property
+    def reachable_index(self) -> int:
+        """The index up to which this node can apply entries. Only a later snapshot is of use."""
+        return self.diverged_index or self.log.commit_index
 
     @property
     def is_disk_stalled(self) -> bool:
@@ -162,8 +169,12 @@ class RaftState:
         Do nothing if this log does not have that entry. If it has, the snapshot is not needed, and
         installing it would discard later entries that this node may have acknowledged.
         """
-        if self.log.term_at(snapshot.index) == snapshot.term:
+        if self.has_last_entry(snapshot):
             self.log.commit_to(snapshot.index)
+
+    def has_last_entry(self, snapshot: Snapshot) -> bool:
+        """Return whether the log contains the last entry of a snapshot."""
+        return self.log.term_at(snapshot.index) == snapshot.term
 
     def clear_uncertain_tail(self) -> None:
         """Clear `uncertain` once the entry at `tail_certain_index` is committed and durable.

@@ -94,6 +94,12 @@ class FileSystem(Protocol):
         The rename is durable after `sync_directory`.
         """
 
+    def link(self, path: str, to: str) -> None:
+        """Give a file that no longer changes a second name, or else copy it.
+
+        The name is durable after `sync_directory`.
+        """
+
     def sync_directory(self, path: str) -> None:
         """Flush the directory entries of `path` to disk."""
 
@@ -261,6 +267,14 @@ class RealFileSystem:
 
     def rename(self, path: str, to: str) -> None:
         os.rename(path, to)
+
+    def link(self, path: str, to: str) -> None:
+        try:
+            os.link(path, to)
+        except OSError:  # the file system has no hard links, or the directories are on two disks
+            shutil.copy(path, to)
+            with closing(RealFile(to)) as file:
+                file.sync()
 
     def sync_directory(self, path: str) -> None:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -219,6 +219,8 @@ class Snapshots:
         #: The newest snapshot and its metadata.
         self.newest: Snapshot | None = None
         self.meta: Meta | None = None
+        #: Whether a child process is writing a snapshot.
+        self.is_writing = False
         self._fs = fs
         self._snapshot_writer = snapshot_writer
         self._worker = worker
@@ -301,6 +303,7 @@ class Snapshots:
             done(snapshot, "")
 
         def written(error: BaseException | None) -> None:
+            self.is_writing = False
             self._pending_operations -= 1
             if error is not None:
                 # The partial snapshot would use space that the log needs.
@@ -311,6 +314,7 @@ class Snapshots:
             else:
                 self._run(verify, verified)
 
+        self.is_writing = True
         self._pending_operations += 1
         self._snapshot_writer.write(
             path, lambda: _limit_size(max_bytes, encode(meta, pieces())), written
@@ -327,6 +331,13 @@ class Snapshots:
     def state_bytes(self) -> int:
         """The size of the newest snapshot without its body files, or 0."""
         return self._parts[self.newest].state_bytes if self.newest is not None else 0
+
+    def list_newest_files(self) -> list[str]:
+        """Return the paths of the newest snapshot and its body files."""
+        if self.newest is None:
+            return []
+        numbers = (file.number for file in self._parts[self.newest].body_files)
+        return [self._path(self.newest), *(body_path(self._bodies.directory, n) for n in numbers)]
 
     def remove_older(
         self, in_use: Collection[Snapshot], files_in_use: Iterable[int], done: Callable[[], None]

@@ -25,6 +25,7 @@ from raftd.storage.bodies import BodyFiles
 from raftd.storage.consistency import describe_removed_tail, find_voters, recover_log
 from raftd.storage.directory_owner import check_owner, check_snapshot
 from raftd.storage.disk_worker import Worker, run_operation
+from raftd.storage.diverged_copy import keep_copy
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.incoming_snapshot import IncomingSnapshot
 from raftd.storage.log import SCARCE_BYTES, RecoveredLog, SegmentedLog
@@ -278,16 +279,17 @@ class Store:
         )
         return last
 
-    def install(self, snapshot: Snapshot, meta: Meta, done: Done) -> None:
-        """Replace the log and older snapshots with the received snapshot, then call `done`.
+    def install(self, snapshot: Snapshot, meta: Meta, done: Done, keeps_log: bool = False) -> None:
+        """Replace the older snapshots and the log with the received snapshot, then call `done`.
 
-        `done` is called only after the change is durable.
+        `done` is called only after the change is durable. With `keeps_log`, the log contains the
+        snapshot's last entry, and stays as it is.
         """
         assert meta.index >= self.identity.snapshot_index, "snapshots only advance (I9)"
 
         def prepare() -> Callable[[], None]:
-            # All earlier entries are in segments that are about to be deleted.
-            first = self._log.end_segment()
+            # Otherwise, all earlier entries are in segments that are about to be deleted.
+            first = self.identity.first_segment if keeps_log else self._log.end_segment()
             remove = self._log.drop(first)
             cluster_id = self.identity.cluster_id or meta.configuration.cluster_id
             identity = self.identity = replace(
@@ -302,12 +304,32 @@ class Store:
             return install_files
 
         def installed() -> None:
-            self._is_last_batch_sealed = True
+            self._is_last_batch_sealed |= not keeps_log
             self.snapshots.add(snapshot, meta)
             self.incoming.forget()
             done()
 
         self._run_exclusively(prepare, installed)
+
+    def keep_copy(self, done: Callable[[str | OSError], None]) -> None:
+        """Keep a copy of this directory for inspection. Call `done` with its path, or an error."""
+        results: list[str | OSError] = []
+
+        def prepare() -> Callable[[], None]:
+            self._log.end_segment()
+            identity, paths = self.identity, self.snapshots.list_newest_files()
+
+            def copy() -> None:
+                try:
+                    log = f"{self.directory}/log"
+                    paths.extend(f"{log}/{name}" for name in self._fs.names(log))
+                    results.append(keep_copy(self._fs, self.directory, identity, paths))
+                except OSError as error:
+                    results.append(error)
+
+            return copy
+
+        self._run_exclusively(prepare, lambda: done(*results))
 
     def _run_exclusively(self, prepare: Callable[[], Callable[[], None]], done: Done) -> None:
         """Run the operation that `prepare` returns after all queued writes, then call `done`."""

@@ -53,6 +53,8 @@ class Identity(msgspec.Struct, frozen=True):
     - `positions` are the latest positions that other nodes have reported, and `reports_position`
       is whether this node may have reported its own (R36).
     - `is_retired` means that no node may use this directory again.
+    - `diverged_index` is the entry at which the state last differed from that of a majority. Only a
+      snapshot after that entry is valid.
 
     Older versions of raftd ignore and drop unknown fields.
     """
@@ -75,6 +77,7 @@ class Identity(msgspec.Struct, frozen=True):
     positions: dict[int, Position] = {}
     reports_position: bool = False
     is_retired: bool = False
+    diverged_index: int = 0
 
 
 _encoder = msgspec.msgpack.Encoder()

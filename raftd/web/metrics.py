@@ -85,6 +85,12 @@ class NodeCollector(Collector):
         yield _histogram("raftd_commit_seconds", text, node.gateway.commit_s)
         text = "Commands per batch submitted by this node."
         yield _histogram("raftd_batch_commands", text, node.gateway.batch_commands)
+        text = "1 while the node is rebuilt because its state differs from that of a majority."
+        yield _gauge("raftd_state_diverged", text, node.is_diverged)
+        text = "Times that this node has found that its state differs from that of a majority."
+        yield _counter("raftd_state_divergences", text, node.rebuild.count)
+        text = "1 while the states of nodes differ, and no majority agrees."
+        yield _gauge("raftd_state_disputed", text, bool(node.comparison.disputed))
         if (ahead_ms := node.wall_clock.ahead_ms) is not None:
             text = "Offset of this node's wall clock from the leader's."
             yield _gauge("raftd_clock_ahead_seconds", text, ahead_ms / 1000)

@@ -1,7 +1,7 @@
 """Messages between nodes.
 
 A connection starts with a hello from each node. It then carries Raft messages, gateway messages,
-and requests for clocks, statuses and bodies.
+hashes of the state, and requests for clocks, statuses and bodies.
 """
 
 from __future__ import annotations
@@ -139,6 +139,22 @@ class BodyReply(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
     body: bytes
 
 
+class StateReport(msgspec.Struct, frozen=True, array_like=True, tag=42):
+    """The newest hashes of the sender's state, by log index (`node/comparison`).
+
+    `is_hashing` means that another digest is in progress. `digest_due_ms` is the log time of the
+    next digest, or 0. A `diverged_index` other than 0 requests a snapshot after that entry.
+    """
+
+    since = 10
+
+    summaries: dict[int, bytes]
+    digests: dict[int, bytes]
+    is_hashing: bool
+    digest_due_ms: int
+    diverged_index: int
+
+
 class _ToLeader(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
     pass
 
@@ -180,6 +196,7 @@ PeerMessage = (
     | PeerStatusReply
     | BodyRequest
     | BodyReply
+    | StateReport
 )
 
 _encoder = msgspec.msgpack.Encoder()

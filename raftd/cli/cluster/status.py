@@ -28,6 +28,7 @@ from raftd.common.addresses import format_address
 from raftd.common.reporting import printable
 from raftd.errors import CommandRefused, LoginFailed, RaftdError
 from raftd.limits import MAX_CLOCK_SKEW_MS
+from raftd.raft.membership import format_nodes
 from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.wire.client import (
     Members,
@@ -84,6 +85,8 @@ class DetailedStatus(Status, frozen=True, array_like=True, tag=40):
     limit_bytes: int = 0
     is_allowance_used_up: bool = False
     is_disk_full: bool = False
+    is_diverged: bool = False
+    disputed_with: tuple[int, ...] = ()
 
 
 #: The status of each node, or the reason why it is not available.
@@ -213,6 +216,8 @@ def _with_failures(status: Status, failures: object) -> DetailedStatus:
         limit_bytes=failures.limit_bytes,
         is_allowance_used_up=failures.is_allowance_used_up,
         is_disk_full=failures.is_disk_full,
+        is_diverged=failures.is_diverged,
+        disputed_with=failures.disputed_with,
     )
 
 
@@ -278,6 +283,13 @@ def render(results: Results, width: int) -> RenderableType:
                 )
     if len({status.cluster_id for status in replies if status.cluster_id}) > 1:
         warnings.append("these nodes belong to different clusters, each with its own jobs")
+    disputes = ({status.node, *status.disputed_with} for status in replies if status.disputed_with)
+    if disputed := set().union(*disputes):
+        warnings.append(
+            f"nodes {format_nodes(disputed)} have different states, and no majority agrees: jobs "
+            "may be lost or run twice. Start all members and run `raftd scrub` "
+            "(see `raftd docs troubleshooting states`)"
+        )
     if any(status.space_is_scarce for status in replies):
         is_upgraded = all(status.feature_level >= VERSION_0_3_LEVEL for status in replies)
         warnings.append(
@@ -311,6 +323,11 @@ def _node_warnings(status: DetailedStatus) -> Iterator[str]:
         yield f"{node} is draining: it rejects new jobs until it receives SIGUSR1 again"
     if status.is_insecure:
         yield f"{node} is reachable from other machines without TLS: all clients have full access"
+    if status.is_diverged:
+        yield (
+            f"{node} is not ready: its state differs from that of a majority, and is being rebuilt "
+            "(see `raftd docs troubleshooting states`)"
+        )
     if status.is_disk_full:
         yield (
             f"{node} is not ready: its disk is full ({format_size(status.free_bytes)} free). "

@@ -40,10 +40,15 @@ def dump(
     With `omit_locations`, large bodies are reduced to their size and checksum, so that all nodes
     yield the same bytes.
     """
+    return map(p.encode, list_pieces(queue, piece_bytes, omit_locations))
+
+
+def list_pieces(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Piece]:
+    """Yield the pieces that `dump` encodes."""
     for piece in _dump(queue, piece_bytes, omit_locations):
         # Jobs have no field to omit, and visiting each of them would be slow.
         is_complete = type(piece) is p.JobsPiece or queue.level >= FEATURE_LEVEL
-        yield p.encode(piece if is_complete else downgrade(piece, queue.level))
+        yield piece if is_complete else downgrade(piece, queue.level)
 
 
 def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Piece]:

@@ -63,6 +63,7 @@ SEPARATELY_SEEDED_FAULTS: dict[str, float] = {
     "interrupted removal": 0.2,  # a leader fails between the two configurations of a removal
     "clock at a restart": 0.1,  # all nodes restart with temporarily wrong clocks
     "clock of the leader": 0.2,  # the leader's wall clock is wrong for a while
+    "scrub": 0.5,  # an operator starts a scrub, in which the nodes compare their whole states
 }
 #: Faults of the runs with large bodies. They are seeded separately too, and enabled more often.
 BODY_FAULTS: dict[str, float] = {
@@ -134,6 +135,8 @@ class SimOptions(msgspec.Struct, frozen=True):
     has_small_disks: bool = False
     #: The value that all counters are about to pass (`aging.py`), or 0 for a new cluster.
     age: int = 0
+    #: Whether the run ends by changing the state of a node by force.
+    alters_state: bool = False
 
     def find_memory_limit(self, node: int) -> int:
         return self.max_memory_bytes if node % 2 else self.max_memory_bytes * 3 // 2
@@ -357,6 +360,7 @@ def draw(seed: int) -> SimOptions:
         level=FEATURE_LEVEL - 1 if "upgrade" in fault_rates and seed % 7 == 5 else FEATURE_LEVEL,
         has_small_disks=has_small_disks,
         age=age,
+        alters_state=seed % 3 == 0,
     )
     if options.sessions and seed % 4 == 1:
         return msgspec.structs.replace(options, users="plaintext" if seed % 8 == 1 else "tls")

@@ -98,7 +98,8 @@ class BodyRepair:
     @property
     def _is_paused(self) -> bool:
         """Whether the state is outdated, so that other nodes may no longer have its jobs."""
-        return self._node.is_disk_full or self._node.store.incoming.is_receiving
+        node = self._node
+        return node.is_disk_full or node.is_diverged or node.store.incoming.is_receiving
 
     @property
     def is_snapshot_due(self) -> bool:

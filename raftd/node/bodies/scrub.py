@@ -13,6 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raftd.node.bodies.file_repair import BodyRepair
+from raftd.node.comparison.reports import StateComparison
 from raftd.node.environment import Environment
 from raftd.node.state import NodeState
 from raftd.storage.bodies import BodyFile
@@ -66,6 +67,7 @@ class Scrub:
         self,
         node: NodeState,
         repair: BodyRepair,
+        comparison: StateComparison,
         environment: Environment,
         run_guarded: Callable[..., None],
     ) -> None:
@@ -75,6 +77,7 @@ class Scrub:
         self._files = node.store.bodies
         self._limits = node.config.limits
         self._repair = repair
+        self._comparison = comparison
         self._environment = environment
         self._random = environment.random
         self._run_guarded = run_guarded
@@ -94,7 +97,7 @@ class Scrub:
         """Return the state of the current or last pass."""
         current = self._pass
         return ScrubReport(
-            bool(current.files) or self._repair.is_busy,
+            bool(current.files) or self._repair.is_busy or self._comparison.is_running,
             current.finished_bytes + current.offset,
             current.total_bytes,
             len(current.damaged),
@@ -121,6 +124,7 @@ class Scrub:
             files, total_bytes, rate if is_limited else None, self._repair.repaired_jobs
         )
         self._pass.next_read_ms = self._now_ms
+        self._comparison.start()
         self._continue(self._pass)
 
     def _continue(self, current: _Pass) -> None:

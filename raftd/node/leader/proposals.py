@@ -34,8 +34,12 @@ _DISK_ALLOWANCE_DIVISOR = 8
 
 
 def can_propose(raft: Raft, machine: StateMachine) -> bool:
-    """Return whether this node is the leader and has applied an entry from its term."""
-    return raft.is_leader and machine.applied_index >= raft.first_index_in_term
+    """Return whether this node is the leader, and its state has an entry from its term."""
+    return (
+        raft.is_leader
+        and machine.applied_index >= raft.first_index_in_term
+        and not raft.diverged_index
+    )
 
 
 def try_propose(raft: Raft, payload: bytes) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftd.node.comparison.rebuild import DIVERGED
 from raftd.node.node import Node
 from raftd.node.snapshots.disk_space import DISK_FULL
 
@@ -17,6 +18,8 @@ def find_unready_reason(node: Node, is_draining: bool, needs_leader: bool = True
         return "the node is draining"
     if node.is_disk_full:
         return DISK_FULL
+    if node.is_diverged:
+        return DIVERGED
     if needs_leader and not raft.leader:
         return "no leader is known"
     is_joining = node.config.has_slots and raft.node not in raft.voters

@@ -198,7 +198,7 @@ class Compaction:
         if raft.room.is_limited:
             self.check_disk_space()
         if is_due := raft.tick_count >= self._next_poll_tick:
-            self._incoming.discard(raft.log.commit_index)
+            self._incoming.discard(raft.reachable_index)
             self._poll_snapshot(machine)
         if is_due or machine.bodies.resident:
             self._bodies.poll()
@@ -208,6 +208,7 @@ class Compaction:
         # newer than the vote file, and the vote file would be rejected as stale on the next
         # startup.
         is_blocked = self.is_taking or self._is_removing or self._bodies.is_busy
+        is_blocked = is_blocked or self._node.is_hashing
         if is_blocked or not self._raft.writes.is_hard_state_durable or not machine.applied_index:
             return
         tick, newest = self._raft.tick_count, self._snapshots.newest
@@ -504,6 +505,7 @@ class Compaction:
             snapshot,
             meta,
             partial(self._run_guarded, self._snapshot_installed, snapshot, meta, machine),
+            keeps_log=self._raft.has_last_entry(snapshot),
         )
 
     def _snapshot_installed(self, snapshot: Snapshot, meta: Meta, machine: StateMachine) -> None:

@@ -216,6 +216,8 @@ class ClientProtocol(HelloProtocol):
                     limit.size_bytes,
                     node.machine.space.is_exhausted,
                     node.is_disk_full,
+                    node.is_diverged,
+                    tuple(sorted(node.comparison.disputed)),
                 )
                 self._reply_now(id, failures)
             case w.MembersRequest():

@@ -1,4 +1,4 @@
-"""Snapshots are written by a forked child process, so that the node blocks only during the fork.
+"""A forked child process writes a snapshot or hashes the state, so the node blocks only briefly.
 
 The child shares its parent's memory (copy-on-write). It closes all inherited
 descriptors (the lock, listeners and clients), resets the signal handlers, logs nothing, is killed
@@ -13,7 +13,7 @@ import os
 import resource
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -36,6 +36,9 @@ _NICE = 5  # give priority to serving clients
 #: If memory runs out, the kernel kills the child instead of the node, which retries the snapshot.
 #: In a cgroup with `memory.oom.group`, as on Kubernetes, it kills both.
 _OOM_SCORE_ADJ = b"1000"
+#: The child writes a byte to its pipe for each result, and then a report: its last result, or an
+#: error message.
+_PROGRESS, _REPORT_START = b".", b"\n"
 _REPORT_BYTES = 4_096
 #: Bytes between syncs. Syncing a large file at once would stall the log's writes to the same disk.
 _SYNC_BYTES = 8 << 20
@@ -44,11 +47,11 @@ _SYNC_BYTES = 8 << 20
 class _ChildPipe(FileDescriptor):
     """The read end of the pipe from the child, used to detect when the child exits."""
 
-    def __init__(self, reactor: Reactor, descriptor: int, on_exit: Callable[[bytes], None]) -> None:
+    def __init__(self, reactor: Reactor, descriptor: int, on_exit: Callable[[], None]) -> None:
         super().__init__(reactor)
         self._descriptor = descriptor
         self._on_exit = on_exit
-        self._output = b""
+        self.output = b""
         os.set_blocking(descriptor, False)
         self.startReading()
 
@@ -57,18 +60,18 @@ class _ChildPipe(FileDescriptor):
 
     def doRead(self) -> Exception | None:
         output = os.read(self._descriptor, _REPORT_BYTES)
-        self._output += output
+        self.output += output
         return None if output else CONNECTION_DONE
 
     def connectionLost(self, reason: Failure) -> None:
         super().connectionLost(reason)
         os.close(self._descriptor)
         self._descriptor = -1
-        self._on_exit(self._output)
+        self._on_exit()
 
 
 class ForkSnapshotWriter:
-    """Writes one snapshot at a time."""
+    """Writes snapshots, and computes digests of the state."""
 
     _log = Logger("raftd.snapshot")
 
@@ -106,22 +109,66 @@ class ForkSnapshotWriter:
 
     def write(self, path: str, parts: Callable[[], Iterator[bytes]], done: Done) -> None:
         """Write `parts` to a file as specified by `SnapshotWriter`, then call `done`."""
+        started_s = time.monotonic()
+
+        def work() -> Iterator[bytes]:
+            _write_file(path, parts())
+            yield _find_private_memory().encode()
+
+        def ended(result: bytes | OSError) -> None:
+            if isinstance(result, OSError):
+                done(result)
+                return
+            self._log.info(
+                "wrote a snapshot in {seconds} s; the fork took {fork} ms, and the child "
+                "used {own} of additional memory",
+                fork=round(forked_s * 1000, 1),
+                seconds=round(time.monotonic() - started_s, 2),
+                own=f"{int(result)} MB" if result else "an unknown amount",
+                private_mb=int(result or 0),
+            )
+            done(None)
+
+        forked_s = self._fork(work, ended, lambda: _size(path))
+
+    def compute(
+        self, work: Callable[[], Iterator[bytes]], done: Callable[[bytes | None], None]
+    ) -> None:
+        """Run `work` as specified by `Compute`, then call `done`."""
+
+        def ended(result: bytes | OSError) -> None:
+            if isinstance(result, OSError):
+                self._log.warn("failed to compute the digest: {error}", error=str(result))
+            done(result if isinstance(result, bytes) else None)
+
+        self._fork(work, ended, lambda: 0)
+
+    def _fork(
+        self,
+        work: Callable[[], Iterator[bytes]],
+        done: Callable[[bytes | OSError], None],
+        count_written_bytes: Callable[[], int],
+    ) -> float:
+        """Run `work` in a child, and call `done` with its last result. Return the fork's duration.
+
+        The child is killed if it neither yields a result nor writes data for too long.
+        """
         parent = os.getpid()
         started_s, started_cpu_s = time.monotonic(), time.thread_time()
         try:
             read_fd, write_fd = os.pipe()
         except OSError as error:  # out of descriptors
             self._reactor.callLater(0, done, error)
-            return
+            return 0.0
         try:
             child = os.fork()
         except OSError as error:  # out of memory
             os.close(read_fd)
             os.close(write_fd)
             self._reactor.callLater(0, done, error)
-            return
+            return 0.0
         if child == 0:
-            self._run_child(parent, write_fd, path, parts)
+            self._run_child(parent, write_fd, work)
         forked_s = time.monotonic() - started_s
         self.forked_s += forked_s
         self.fork_cpu_s += time.thread_time() - started_cpu_s
@@ -130,42 +177,31 @@ class ForkSnapshotWriter:
         is_terminated = False
         stall_timer: Any = None
 
-        def on_exit(output: bytes) -> None:
+        def on_exit() -> None:
             status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
             if is_terminated:
                 return
             stall_timer.cancel()
-            took_s = time.monotonic() - started_s
-            if status == 0:
-                private_mb = int(output or 0)
-                self._log.info(
-                    "wrote a snapshot in {seconds} s; the fork took {fork} ms, and the child "
-                    "used {own} of additional memory",
-                    fork=round(forked_s * 1000, 1),
-                    seconds=round(took_s, 2),
-                    own=f"{private_mb} MB" if output else "an unknown amount",
-                    private_mb=private_mb,
-                )
-                done(None)
-            else:
-                reason = output.decode("utf-8", "replace") or f"exit status {status}"
-                done(OSError(f"the snapshot process failed: {reason}"))
+            report = pipe.output.partition(_REPORT_START)[2]
+            reason = report.decode("utf-8", "replace") or f"exit status {status}"
+            done(OSError(f"the snapshot process failed: {reason}") if status else report)
 
-        def check_progress(previous_size: int) -> None:
+        def check_progress(previous: int) -> None:
             nonlocal is_terminated, stall_timer
-            size = _size(path)
-            if size > previous_size:
-                stall_timer = self._reactor.callLater(self._stall_s, check_progress, size)
+            progress = count_written_bytes() + len(pipe.output)
+            if progress > previous:
+                stall_timer = self._reactor.callLater(self._stall_s, check_progress, progress)
                 return
             is_terminated = True
             os.kill(child, signal.SIGKILL)  # not reaped yet, so the PID is still valid
             done(OSError(f"terminated the child process: no data written for {self._stall_s:g} s"))
 
         stall_timer = self._reactor.callLater(self._stall_s, check_progress, -1)
-        _ChildPipe(self._reactor, read_fd, on_exit)
+        pipe = _ChildPipe(self._reactor, read_fd, on_exit)
+        return forked_s
 
     def _run_child(
-        self, parent: int, write_fd: int, path: str, parts: Callable[[], Iterator[bytes]]
+        self, parent: int, write_fd: int, work: Callable[[], Iterator[bytes]]
     ) -> NoReturn:
         try:
             signal.set_wakeup_fd(-1)
@@ -192,22 +228,28 @@ class ForkSnapshotWriter:
             os.closerange(write_fd + 1, MAX_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft)
             if self._lowers_priority:
                 os.nice(_NICE)
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-            with open(descriptor, "wb", buffering=1 << 20) as file:
-                unsynced_bytes = 0
-                for part in parts():
-                    unsynced_bytes += file.write(part)
-                    if unsynced_bytes >= _SYNC_BYTES:
-                        os.fdatasync(descriptor)
-                        unsynced_bytes = 0
-                file.flush()
-                os.fsync(file.fileno())
-            os.write(write_fd, _find_private_memory().encode())
+            result = b""
+            for result in work():  # noqa: B007 - the last result is reported
+                os.write(write_fd, _PROGRESS)
+            os.write(write_fd, _REPORT_START + result)
             os._exit(0)
         except BaseException as error:  # the child cannot log, so the parent reports all errors
-            os.write(write_fd, str(error).encode()[:_REPORT_BYTES])
+            os.write(write_fd, _REPORT_START + str(error).encode()[:_REPORT_BYTES])
         finally:
             os._exit(1)
+
+
+def _write_file(path: str, parts: Iterable[bytes]) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    with open(descriptor, "wb", buffering=1 << 20) as file:
+        unsynced_bytes = 0
+        for part in parts:
+            unsynced_bytes += file.write(part)
+            if unsynced_bytes >= _SYNC_BYTES:
+                os.fdatasync(descriptor)
+                unsynced_bytes = 0
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def _size(path: str) -> int:

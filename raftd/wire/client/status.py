@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
 from raftd.schema.levels import Since
 from raftd.wire.client.base import BaseMessage, BaseRequest
+
+#: How a node's state compares with those of the other members (`node/comparison`).
+Agreement = Literal["agrees", "diverged", "disputed", "not compared"]
 
 
 class StatusRequest(BaseRequest, frozen=True, tag=7):
@@ -84,6 +87,9 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     `kept_bytes` is the part of `memory_bytes` that can be evicted. This node applies the memory
     limit of `limit_node`, `limit_bytes`. `is_allowance_used_up` means that even the requests of
     running tasks are rejected. `is_disk_full` means that the node stores no entries.
+
+    `is_diverged` means that the node is being rebuilt. `disputed_with` are the nodes with another
+    state, while no majority agrees.
     """
 
     count: int
@@ -99,6 +105,8 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     limit_bytes: Annotated[int, Since(9)] = 0
     is_allowance_used_up: Annotated[bool, Since(9)] = False
     is_disk_full: Annotated[bool, Since(9)] = False
+    is_diverged: Annotated[bool, Since(10)] = False
+    disputed_with: Annotated[tuple[int, ...], Since(10)] = ()
 
 
 class ScrubRequest(BaseRequest, frozen=True, tag=41):

@@ -114,3 +114,21 @@ def test_child_is_first_to_be_killed_when_memory_runs_out(tmp_path):
     yield write(ForkSnapshotWriter(reactor), str(tmp_path / "file"), lambda: [score.read_bytes()])
     assert (tmp_path / "file").read_bytes() == b"1000\n"
     assert score.read_bytes() == before
+
+
+@pytest_twisted.inlineCallbacks
+def test_computation_returns_its_last_result_although_it_outlasts_the_stall_timeout():
+    def work() -> Iterator[bytes]:
+        for _ in range(10):
+            time.sleep(0.2)  # a large state
+            yield b""
+        yield b"\n.digest"
+
+    def fail() -> Iterator[bytes]:
+        raise MemoryError
+
+    forker = ForkSnapshotWriter(reactor, stall_s=1.5)
+    for function, expected in ((work, b"\n.digest"), (fail, None)):
+        done: Deferred[object] = Deferred()
+        forker.compute(function, done.callback)
+        assert (yield done.addTimeout(20, reactor)) == expected

@@ -5,14 +5,15 @@ according to the model. Most checks run after every process step. Full state com
 expensive, so they run less often.
 
 Read `records.py`, `by_index.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and
-`log_time.py` check consensus, and `states.py`, `compare.py`, `bodies.py`, `waits.py` and
-`access.py` check the queue. `convergence.py`, `history.py`, `full_disks.py` and `damaged_jobs.py`
-run at the end.
+`log_time.py` check consensus, and `states.py`, `compare.py`, `bodies.py`, `waits.py`,
+`comparison.py` and `access.py` check the queue. `convergence.py`, `history.py`, `full_disks.py`,
+`damaged_jobs.py` and `altered_state.py` run at the end.
 """
 
 from __future__ import annotations
 
 from raftd.lab.sim.checks.bodies import watch_bodies
+from raftd.lab.sim.checks.comparison import watch_verdicts
 from raftd.lab.sim.checks.durability import check_recovery
 from raftd.lab.sim.checks.leaders import watch_messages
 from raftd.lab.sim.checks.logs import init_from_snapshot
@@ -32,7 +33,9 @@ class Checks(RunRecord):
         self.nodes[process.node_id].configuration_index = 0
         record = self.processes[process] = ProcessRecord()
         init_from_snapshot(self, record, process.node_id, process.opened.base)
-        if process.opened.base.index:
+        if process.node_id == self.altered_node:
+            record.is_altered = process.node.machine.digest() in self.altered_digests
+        if process.opened.base.index and not record.is_altered:
             check_restored_state(self, process)
         check_recovery(self, process, record)
         watch_apply(self, process)
@@ -40,6 +43,7 @@ class Checks(RunRecord):
         watch_snapshots(self, process)
         watch_bodies(self, process)
         watch_waits(process)
+        watch_verdicts(self, process)
 
     def ended(self, process: Process) -> None:
         record = self.processes.pop(process, None)

@@ -18,6 +18,7 @@ import msgspec
 
 from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.lab.sim.checks import Violation, history
+from raftd.lab.sim.checks.altered_state import check_altered_state
 from raftd.lab.sim.checks.damaged_jobs import check_damaged_jobs
 from raftd.lab.sim.checks.full_disks import check_full_disks
 from raftd.lab.sim.checks.limits import check_drains
@@ -493,3 +494,5 @@ class ConvergenceCheck:
             check_full_disks(self._sim, list(self._alive))
         if checks.damaged_files and self._is_majority(self._alive):
             check_damaged_jobs(self._sim, list(self._alive.values()))
+        if self._sim.options.alters_state and self._is_majority(self._alive):
+            check_altered_state(self._sim, list(self._alive))

@@ -91,6 +91,8 @@ class ProcessRecord:
         self.leader_since: tuple[int, int] | None = None
         self.commit_index = 0
         self.applied_index = 0
+        #: Whether the state has been changed by force, so that it does not follow the model.
+        self.is_altered = False
         #: Total work done, in budget steps.
         self.total_steps = 0
         #: Extra budget steps allowed for expensive entries in the current loop iteration.
@@ -167,6 +169,9 @@ class RunRecord:
         self.new_reads = 0
         #: Digest of the state in each snapshot, by index.
         self.digests: dict[int, str] = {}
+        #: The node whose state has been changed by force, or 0, and the digests of its snapshots.
+        self.altered_node = 0
+        self.altered_digests: set[str] = set()
         #: The content of each body in a file, by file number and offset.
         self.stored_bodies: dict[tuple[int, int], bytes] = {}
         #: The body files that a fault has damaged on any node. A transfer passes the damage on.

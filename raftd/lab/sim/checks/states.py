@@ -15,6 +15,7 @@ from raftd.jobs.snapshot.read import load
 from raftd.lab.sim.checks.access import check_access
 from raftd.lab.sim.checks.bodies import check_copies_kept, encode_reply, watch_moves
 from raftd.lab.sim.checks.compare import Description, describe_machine, describe_model, difference
+from raftd.lab.sim.checks.comparison import check_directory_kept
 from raftd.lab.sim.checks.limits import check_memory
 from raftd.lab.sim.checks.logs import init_from_snapshot
 from raftd.lab.sim.checks.records import (
@@ -72,7 +73,14 @@ def watch_apply(run: RunRecord, process: Process) -> None:
             "I6",
             f"node {process.node_id} applied an uncommitted version of entry {index}",
         )
+        require(
+            not process.store.identity.diverged_index >= index - 1 > 0,
+            "I58",
+            f"node {process.node_id} applied entry {index} to a diverged state",
+        )
         record.applied_index = index
+        if record.is_altered:
+            return apply(index, time_ms, data)
         steps, stored_bytes = machine.steps, machine.usage.stored_bytes
         effects = apply(index, time_ms, data)
         check_memory(machine, stored_bytes, data)
@@ -147,8 +155,10 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
 
     def checked_take(machine: StateMachine, is_due: bool, body_files: tuple[BodyFile, ...]) -> None:
         digest = machine.digest()
+        if record.is_altered:
+            run.altered_digests.add(digest)
         require(
-            run.digests.setdefault(machine.applied_index, digest) == digest,
+            record.is_altered or run.digests.setdefault(machine.applied_index, digest) == digest,
             "I12",
             f"node {node} took a snapshot that does not match the expected state",
         )
@@ -156,13 +166,20 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
         take(machine, is_due, body_files)
 
     def checked_installed(snapshot: Snapshot, base: Base, configuration: Configuration) -> None:
+        kept = record.prefix_hashes.get(base.index) == run.committed_hashes.get(base.index)
+        if raft.diverged_index:
+            check_directory_kept(run, process)
+        if raft.diverged_index and kept:
+            last_index, record.applied_index = raft.log.last_index, base.index
+            installed(snapshot, base, configuration)
+            require(raft.log.last_index == last_index, "I58", f"node {node} discarded its log")
+            return
         require(
             base.index > record.commit_index,
             "R29",
             f"node {node} installed a snapshot at index {base.index}, "
             f"but its commit index is already {record.commit_index}",
         )
-        kept = record.prefix_hashes.get(base.index) == run.committed_hashes.get(base.index)
         require(
             not kept,
             "R29",
@@ -177,6 +194,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
     def checked_replace(machine: StateMachine) -> None:
         check_copies_kept(run, process, machine)
         replace(machine)
+        record.is_altered = False
         watch_apply(run, process)
         check_restored_state(run, process)
 
@@ -228,7 +246,7 @@ def compare_states(run: RunRecord) -> None:
     digests: dict[int, tuple[str, int]] = {}
     model: list[Description] = []
     for process in run.processes:
-        if not process.alive:
+        if not process.alive or run.processes[process].is_altered:
             continue
         machine = process.node.machine
         digest = machine.digest()
@@ -300,7 +318,7 @@ def _compare_job_events(run: RunRecord) -> None:
 
     This lets a client resume its event stream on another node.
     """
-    alive = [process for process in run.processes if process.alive]
+    alive = [each for each, record in run.processes.items() if each.alive and not record.is_altered]
     if not alive:
         return
     last = min(process.node.machine.applied_index for process in alive)

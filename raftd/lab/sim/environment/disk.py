@@ -256,6 +256,11 @@ class MemoryFileSystem:
         image.is_directory_entry_durable = False
         self._renamed[to] = path
 
+    def link(self, path: str, to: str) -> None:
+        self.maybe_inject_fault("write")
+        image = self.files[to] = self.files[path].copy()
+        image.is_directory_entry_durable = False
+
     def sync_directory(self, path: str) -> None:
         self.maybe_inject_fault("sync")
         for name, image in self.files.items():

@@ -247,6 +247,7 @@ class Process:
                 partial(clock.callLater, 0),
                 self._schedule_earlier,
                 self._fail,
+                self._compute,
                 world.boot_clock(config.node),
             ),
             self,
@@ -346,6 +347,12 @@ class Process:
     def die(self) -> None:
         """Kill the process (SIGKILL)."""
         self.alive = False
+
+    def _compute(
+        self, work: Callable[[], Iterator[bytes]], done: Callable[[bytes | None], None]
+    ) -> None:
+        """Simulate a child process that takes as long as a disk write."""
+        self.later(self.world.disk_us(self.node_id), done, [*work()][-1])
 
     def _fail(self, error: BaseException) -> None:
         if self.alive:

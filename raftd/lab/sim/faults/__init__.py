@@ -62,6 +62,7 @@ _INJECTORS: dict[str, Callable[[Simulation, Fault], bool]] = {
     "corrupted transfer": snapshots.corrupt_transfer,
     "disk filled in a transfer": snapshots.fill_disk_during_transfer,
     "backup": snapshots.take_backup,
+    "scrub": snapshots.start_scrub,
     "wall clock": clocks.step_clock,
     "clock at a restart": clocks.restart_with_wrong_clocks,
     "clock of the leader": clocks.skew_leader_clock,

@@ -144,3 +144,10 @@ def take_backup(sim: Simulation, fault: Fault) -> bool:
 
     contacted.call_soon(contacted.node.backup, taken)
     return True
+
+
+def start_scrub(sim: Simulation, fault: Fault) -> bool:
+    """Start a scrub on a running node."""
+    if fault.process is not None:
+        fault.process.call_soon(fault.process.node.scrub.start)
+    return fault.process is not None

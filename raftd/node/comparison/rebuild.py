@@ -1,0 +1,103 @@
+"""Replace the state of a diverged node with the leader's.
+
+    diverged ──▶ recorded in the vote file ──▶ own snapshot written ──▶ directory kept
+             ──▶ leader's snapshot received and installed
+
+The own snapshot is for inspection: the state in memory may be the only one with some jobs. The node
+is rebuilt as soon as it has a snapshot after `diverged_index`, so a crash can occur at any step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+
+from raftd.common.note import Note
+from raftd.node.comparison.verdict import Verdict
+from raftd.node.snapshots.compaction import Compaction
+from raftd.node.state import NodeState
+from raftd.raft.membership import format_nodes
+
+DIVERGED = "the state differs from that of the other nodes, and is being rebuilt"
+
+#: Ticks between attempts to keep the directory (10 s).
+_RETRY_TICKS = 1_000
+
+
+class Rebuild:
+    """The rebuild of this node and, while it is the leader, of its followers.
+
+    `run_guarded(f, *args)` calls f and stops the node if f raises.
+    """
+
+    def __init__(
+        self,
+        node: NodeState,
+        compaction: Compaction,
+        disconnect_clients: Callable[[], None],
+        run_guarded: Callable[..., None],
+        on_note: Callable[[Note], None],
+    ) -> None:
+        #: Number of times that this process has found that its state has diverged.
+        self.count = 0
+        #: Whether the directory has yet to be kept, so that no snapshot may replace it.
+        self.is_keeping = bool(node.raft.diverged_index)
+        self._node = node
+        self._compaction = compaction
+        self._disconnect_clients = disconnect_clients
+        self._run_guarded = run_guarded
+        self._on_note = on_note
+        self._keep_tick: float = 0 if self.is_keeping else inf
+        self._is_rebuilding = self.is_keeping
+        if self.is_keeping:
+            on_note(Note(DIVERGED, is_warning=True))
+
+    def start(self, verdict: Verdict) -> None:
+        """Stop using the state, which differs from that of a majority."""
+        node = self._node
+        index = node.raft.diverged_index = node.machine.applied_index
+        self.count += 1
+        self.is_keeping = self._is_rebuilding = True
+        text = (
+            f"the state of this node at entry {verdict.at_index} differs from that of nodes "
+            f"{format_nodes(verdict.majority)}: it serves no clients until it has been rebuilt "
+            "(see `raftd docs troubleshooting states`)"
+        )
+        self._on_note(Note(text, is_warning=True))
+        self._disconnect_clients()
+        # If the snapshot fails, the previous one and the log are kept.
+        take_snapshot = partial(self._compaction.backup, index, lambda *_: self._keep())
+        node.store.update_identity(partial(self._run_guarded, take_snapshot), diverged_index=index)
+
+    def poll(self) -> None:
+        """Continue the rebuild of this node. Call this several times per second."""
+        if self._node.raft.tick_count >= self._keep_tick:
+            self._keep()
+        if self._is_rebuilding and not self._node.raft.diverged_index:
+            self._is_rebuilding = False
+            self._on_note(Note("the state has been rebuilt: this node serves clients again"))
+
+    def _keep(self) -> None:
+        self._keep_tick = inf
+        self._node.store.keep_copy(partial(self._run_guarded, self._kept))
+
+    def _kept(self, result: str | OSError) -> None:
+        if isinstance(result, OSError):
+            self._keep_tick = self._node.raft.tick_count + _RETRY_TICKS
+            text = f"the rebuild waits, because the data directory could not be kept: {result}"
+        else:
+            self.is_keeping = False
+            text = f"kept the diverged state in {result}; remove it when you no longer need it"
+        self._on_note(Note(text, is_warning=True))
+
+    def peer_reported(self, peer: int, diverged_index: int) -> None:
+        """As the leader, send a snapshot to a peer that has diverged. 0 means that it has not."""
+        raft = self._node.raft
+        if raft.replication is None or raft.diverged_index:
+            return
+        raft.replication.divergence_reported(peer, diverged_index)
+        newest_index = raft.snapshot.index if raft.snapshot is not None else 0
+        # The peer has reopened its gateway, so a later entry arrives in an idle cluster too.
+        if diverged_index and newest_index <= diverged_index < self._node.machine.applied_index:
+            self._compaction.backup(diverged_index + 1, lambda *_: None)

@@ -1,0 +1,208 @@
+"""Exchange hashes with the peers, and act on the verdict.
+
+A node summarizes its state after the last entry of each second of log time, so busy nodes have
+summaries at the same indexes. It also summarizes its current state for each report, so idle nodes
+do too. Neither needs an entry in the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftd.common.note import Note
+from raftd.jobs.snapshot.hashes import is_comparable, summarize
+from raftd.limits import TICK_MS
+from raftd.node.comparison.digests import Digests
+from raftd.node.comparison.verdict import Verdict, find_verdict
+from raftd.node.environment import Compute, Transport
+from raftd.node.peers.feature_levels import FeatureLevels
+from raftd.node.state import NodeState
+from raftd.raft.membership import format_nodes
+from raftd.schema.levels import COMPARISON_LEVEL
+from raftd.wire.client.status import Agreement
+from raftd.wire.peer import StateReport
+
+#: Milliseconds between reports, and between summaries.
+INTERVAL_MS = 1_000
+#: Number of summaries in a report. A node that lags further behind is compared when it catches up.
+_KEPT_SUMMARIES = 16
+#: Ticks for which a report is used.
+_REPORT_TICKS = 5 * INTERVAL_MS // TICK_MS
+#: Ticks for which states must differ without a majority, because the next report may decide.
+_DISPUTE_TICKS = 3 * INTERVAL_MS // TICK_MS
+
+
+class StateComparison:
+    """The comparison of this node's state with the states of its peers.
+
+    `run_guarded(f, *args)` calls f and stops the node if f raises.
+    """
+
+    def __init__(
+        self,
+        node: NodeState,
+        transport: Transport,
+        levels: FeatureLevels,
+        compute: Compute,
+        run_guarded: Callable[..., None],
+        on_note: Callable[[Note], None],
+    ) -> None:
+        #: Called when this node's state differs from that of a majority.
+        self.on_divergence: Callable[[Verdict], None] = lambda verdict: None
+        #: `record` must be called before an entry with this log time or a later one is applied.
+        self.next_ms = 0
+        #: The peers whose state differs from this node's while no majority agrees.
+        self.disputed: frozenset[int] = frozenset()
+        self._node = node
+        self._transport = transport
+        self._levels = levels
+        self._on_note = on_note
+        self._digests = Digests(node, compute, run_guarded, self._digests_changed)
+        self._summaries: dict[int, bytes] = {}
+        #: The last report of each peer, and the tick at which it arrived.
+        self._reports: dict[int, tuple[StateReport, int]] = {}
+        self._report_tick = 0
+        self._undisputed_tick = 0
+        self._has_news = False
+        #: Whether this node has diverged since the last call of `start`.
+        self._has_diverged = False
+        self._first_index = 0
+
+    @property
+    def _is_comparing(self) -> bool:
+        return is_comparable(self._node.machine) and not self._node.is_diverged
+
+    # -- complete comparisons -----------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start a comparison of the whole state, as part of a scrub."""
+        self._has_diverged, self._first_index = False, self._node.machine.applied_index
+        if self._is_comparing:
+            self._digests.request()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the comparison that `start` has begun is in progress."""
+        return self._digests.is_requested
+
+    @property
+    def result(self) -> Agreement:
+        """The result of the comparison that `start` has begun."""
+        if self._has_diverged or self._node.is_diverged:
+            return "diverged"
+        verdict = self.judge()[1]
+        if verdict.at_index < max(1, self._first_index):
+            return "not compared"
+        return "agrees" if verdict.majority else "disputed" if verdict.differing else "not compared"
+
+    # -- own hashes ---------------------------------------------------------------------------
+
+    def record(self, time_ms: int) -> None:
+        """Hash the state, which the next entry advances to the log time `time_ms`."""
+        digests = self._digests
+        self._summarize()
+        if 0 < digests.due_ms <= time_ms:
+            digests.start()
+        next_second_ms = time_ms - time_ms % INTERVAL_MS + INTERVAL_MS
+        self.next_ms = min(next_second_ms, digests.due_ms or next_second_ms)
+
+    def _summarize(self) -> None:
+        machine, summaries = self._node.machine, self._summaries
+        if self._is_comparing:
+            summaries[machine.applied_index] = summarize(machine)
+            if len(summaries) > _KEPT_SUMMARIES:
+                del summaries[min(summaries)]
+
+    def _digests_changed(self) -> None:
+        self.next_ms = min(self.next_ms, self._digests.due_ms or self.next_ms)
+        self._report_tick = 0
+
+    def state_replaced(self) -> None:
+        """Forget the hashes of the previous state."""
+        self._summaries = {}
+        self._digests.clear()
+        self._report_tick = 0
+
+    # -- reports ------------------------------------------------------------------------------
+
+    def receive(self, sender: int, report: StateReport) -> None:
+        """Process the report of a peer."""
+        self._reports[sender] = (report, self._node.raft.tick_count)
+        self._has_news = True
+        if self._is_comparing:
+            self._digests.plan(report.digest_due_ms)
+
+    def poll(self) -> None:
+        """Report and compare hashes if that is due. Call this several times per second."""
+        raft = self._node.raft
+        if not (self._is_comparing or self._node.is_diverged):
+            return
+        is_due = raft.tick_count >= self._report_tick
+        if is_due or self._has_news or self.is_running:
+            self._reports = {
+                peer: (report, tick)
+                for peer, (report, tick) in self._reports.items()
+                if peer in raft.membership.members and raft.tick_count < tick + _REPORT_TICKS
+            }
+            if is_due:
+                self._summarize()
+            self._compare()
+        if self.is_running or self._digests.due_ms:
+            peers = filter(self._transport.is_connected, raft.peers)
+            self._digests.poll([self._reports.get(peer, [None])[0] for peer in peers])
+        if raft.tick_count >= self._report_tick:
+            self._report()
+
+    def _report(self) -> None:
+        raft, digests = self._node.raft, self._digests
+        self._report_tick = raft.tick_count + INTERVAL_MS // TICK_MS
+        report = StateReport(
+            dict(self._summaries),
+            dict(digests.by_index),
+            self._node.is_hashing,
+            digests.due_ms,
+            raft.diverged_index,
+        )
+        for peer in raft.peers:
+            if self._levels.find(peer) >= COMPARISON_LEVEL:
+                self._transport.send(peer, report)
+
+    # -- verdicts -----------------------------------------------------------------------------
+
+    def judge(self) -> tuple[Verdict, Verdict]:
+        """Return the verdicts on the summaries and on the digests."""
+        node, voter_sets = self._node.config.node, self._node.raft.membership.voter_sets
+        summaries, digests = {node: self._summaries}, {node: self._digests.by_index}
+        for peer, (report, _) in self._reports.items():
+            summaries[peer], digests[peer] = report.summaries, report.digests
+        return find_verdict(node, summaries, voter_sets), find_verdict(node, digests, voter_sets)
+
+    def _compare(self) -> None:
+        self._has_news = False
+        verdicts = self.judge()
+        if verdict := next((each for each in verdicts if each.has_diverged), None):
+            self._has_diverged = True
+            self._digests.cancel_request()
+            self.state_replaced()
+            self.on_divergence(verdict)
+        disputes = [] if verdict else [each for each in verdicts if each.is_disputed]
+        self._update_dispute(disputes)
+
+    def _update_dispute(self, disputes: list[Verdict]) -> None:
+        tick, was_disputed = self._node.raft.tick_count, bool(self.disputed)
+        is_waiting = any(report.is_hashing for report, _ in self._reports.values())
+        if not disputes or (is_waiting and not was_disputed):
+            self._undisputed_tick = tick
+        if tick - self._undisputed_tick < _DISPUTE_TICKS:
+            self.disputed = frozenset()
+            if was_disputed:
+                self._on_note(Note("the state is no longer disputed"))
+            return
+        self.disputed = frozenset().union(*(each.differing for each in disputes))
+        if not was_disputed:
+            text = (
+                f"the state at entry {disputes[0].at_index} differs between nodes "
+                f"{format_nodes({self._node.config.node, *self.disputed})}, and no majority "
+                "agrees. Nothing is discarded (see `raftd docs troubleshooting states`)"
+            )
+            self._on_note(Note(text, is_warning=True))

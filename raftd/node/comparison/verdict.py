@@ -1,0 +1,55 @@
+"""The conclusion that a node draws from its own hashes and those of its peers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from raftd.raft.quorum import VoterSets, has_majority
+
+#: The hashes of one kind, by node and then by log index.
+Hashes = Mapping[int, Mapping[int, bytes]]
+
+
+class Verdict(NamedTuple):
+    """The result of a comparison at entry `at_index`, or the default if there was none.
+
+    `differing` are the peers with another hash than this node. `majority` are the nodes that have
+    the hash of a majority of the voters; it is empty if there is no such hash.
+    """
+
+    at_index: int = 0
+    differing: frozenset[int] = frozenset()
+    majority: frozenset[int] = frozenset()
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether a majority agrees on a state that this node does not have."""
+        return bool(self.majority & self.differing)
+
+    @property
+    def is_disputed(self) -> bool:
+        """Whether states differ, and no majority agrees."""
+        return bool(self.differing) and not self.majority
+
+
+def find_verdict(node: int, hashes: Hashes, voter_sets: VoterSets) -> Verdict:
+    """Return the verdict of `node` at the newest index that a peer has hashed too.
+
+    If no majority agrees there, an earlier index can decide, because a peer may lag behind. An
+    earlier agreement of all nodes says nothing about a later difference, however.
+    """
+    undecided = Verdict()
+    for index, own in sorted(hashes[node].items(), reverse=True):
+        groups: dict[bytes, set[int]] = {}
+        for member, by_index in hashes.items():
+            if index in by_index:
+                groups.setdefault(by_index[index], set()).add(member)
+        differing = frozenset().union(*(group for key, group in groups.items() if key != own))
+        for group in groups.values():
+            if has_majority(voter_sets, group):
+                decided = Verdict(index, differing, frozenset(group))
+                return decided if undecided.differing <= differing else undecided
+        if not undecided.at_index and (differing or len(groups[own]) > 1):
+            undecided = Verdict(index, differing)
+    return undecided

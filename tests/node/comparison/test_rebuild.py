@@ -1,0 +1,239 @@
+"""Nodes whose states are changed by force."""
+
+from __future__ import annotations
+
+import errno
+
+import msgspec
+import pytest
+
+from raftd.jobs.snapshot.read import load
+from raftd.lab.sim.cluster import SimCluster
+from raftd.limits import LIMITS
+from raftd.node.monitoring.readiness import find_unready_reason
+from raftd.schema.levels import COMPARISON_LEVEL
+from raftd.storage.diverged_copy import MAX_COPIES
+from raftd.storage.snapshots import SnapshotReader
+from tests.node.harness import Client, bodies, follower, restart, started
+
+JOBS = [b"first", b"second"]
+
+
+def filled(count=3, **more):
+    cluster = started(count, **more)
+    client = Client(cluster, cluster.leader)
+    for body in JOBS:
+        client.put(body)
+    cluster.run(300)
+    assert cluster[1].machine.level >= COMPARISON_LEVEL
+    return cluster
+
+
+def skip_id(cluster, node):
+    cluster[node].machine.last_id += 1
+
+
+def change_body(cluster, node):
+    cluster[node].machine.jobs[1].body = b"FIRST"
+
+
+def diverge(cluster, node):
+    skip_id(cluster, node)
+    assert cluster.run(3_000, lambda: cluster[node].is_diverged)
+
+
+def assert_rebuilt(cluster, node):
+    assert cluster.run(20_000, lambda: not find_unready_reason(cluster[node], False))
+    client = Client(cluster, node)
+    client.put(b"after")
+    assert cluster.run(5_000, lambda: bool(client.results))
+    cluster.run(3_000)
+    assert len({cluster[each].machine.digest() for each in cluster.processes}) == 1
+    assert not cluster[node].is_diverged
+    assert not cluster.failures
+
+
+def list_copies(cluster, node):
+    names = cluster.disks[node].names(f"data/{node}")
+    return [f"data/{node}/{name}" for name in names if name.startswith("diverged-")]
+
+
+def scrub(cluster, *nodes):
+    for node in nodes:
+        cluster[node].scrub.start()
+    assert cluster.run(60_000, lambda: not any(cluster[n].scrub.report().is_running for n in nodes))
+    return [cluster[node].comparison.result for node in nodes]
+
+
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_diverged_node_stops_serving_and_is_rebuilt(is_leader):
+    cluster = filled()
+    node = cluster.leader if is_leader else follower(cluster)
+    worker = Client(cluster, node)
+    worker.reserve()
+    diverge(cluster, node)
+    late = Client(cluster, node)
+    late.put(b"refused")
+    cluster.run(5)
+    assert (worker.lost, late.lost, late.results) == (True, True, [])
+    assert "being rebuilt" in find_unready_reason(cluster[node], False)
+
+    assert_rebuilt(cluster, node)
+    assert bodies(cluster, node) == [*JOBS, b"after"]
+    assert cluster[node].machine.counts.reserved == 0
+    assert [cluster[each].rebuild.count for each in (1, 2, 3)] == [n == node for n in (1, 2, 3)]
+
+
+def test_difference_is_found_under_load():
+    cluster = filled()
+    node, client = follower(cluster), Client(cluster, cluster.leader)
+    skip_id(cluster, node)
+    for _ in range(400):
+        client.put(b"job")
+        cluster.run(7)
+    assert cluster[node].rebuild.count == 1
+    assert_rebuilt(cluster, node)
+    assert len(bodies(cluster, node)) == len(JOBS) + 400 + 1
+
+
+def test_scrub_finds_a_changed_body_and_the_copy_has_it():
+    cluster = filled()
+    node = follower(cluster)
+    assert scrub(cluster, 1, 2, 3) == ["agrees"] * 3
+    change_body(cluster, node)
+    cluster.run(5_000)
+    assert not cluster[node].rebuild.count, "the summary has no bodies"
+    assert scrub(cluster, node) == ["diverged"]
+    assert_rebuilt(cluster, node)
+    assert bodies(cluster, node)[0] == b"first"
+
+    disk, (copy,) = cluster.disks[node].after_power_loss(), list_copies(cluster, node)
+    (name,) = disk.names(f"{copy}/snap")
+    assert load(SnapshotReader(disk, f"{copy}/snap/{name}").pieces()).jobs[1].body == b"FIRST"
+    assert scrub(cluster, node) == ["agrees"]
+
+
+def test_background_scrub_compares_the_whole_state():
+    cluster = filled(limits=msgspec.structs.replace(LIMITS, scrub_interval_ms=5_000))
+    node = follower(cluster)
+    change_body(cluster, node)
+    assert cluster.run(8_000, lambda: cluster[node].is_diverged)
+
+
+def test_comparison_is_repeated_for_a_node_that_was_writing_a_snapshot():
+    cluster = filled()
+    node, leader = follower(cluster), cluster.leader
+    change_body(cluster, node)
+    cluster[node].store.snapshots.is_writing = True
+    cluster[leader].scrub.start()
+    cluster.run(4_000)
+    assert (cluster[node].is_diverged, cluster[leader].comparison.is_running) == (False, True)
+    cluster[node].store.snapshots.is_writing = False
+    assert cluster.run(10_000, lambda: cluster[node].is_diverged)
+
+
+def test_comparison_ends_without_a_quorum():
+    cluster = filled(5)
+    for node in (3, 4, 5):
+        cluster.crash(node)
+    assert scrub(cluster, 1) == ["not compared"]
+
+
+@pytest.mark.parametrize("delay_ms", [0, 1, 2, 3, 5, 8, 12, 100, 1_000])
+def test_rebuild_survives_a_power_failure(delay_ms):
+    cluster = filled()
+    node = follower(cluster)
+    diverge(cluster, node)
+    cluster.run(delay_ms)
+    cluster.crash(node)
+    cluster.start(node)
+    assert_rebuilt(cluster, node)
+    cluster.crash(node)
+    cluster.start(node)
+    assert not cluster[node].is_diverged
+
+
+def test_diverged_node_counts_toward_the_quorum_and_keeps_what_it_acknowledged():
+    cluster = filled()
+    leader, node = cluster.leader, follower(cluster)
+    other = 6 - leader - node
+    diverge(cluster, node)
+    cluster.crash(other)
+    client = Client(cluster, leader)
+    client.put(b"on two disks")
+    assert cluster.run(20, lambda: bool(client.results))
+    assert cluster[node].is_diverged
+
+    cluster.crash(leader)
+    cluster.start(other)
+    assert cluster.run(10_000, lambda: cluster.leader == other)
+    assert_rebuilt(cluster, node)
+    assert bodies(cluster, other) == [*JOBS, b"on two disks", b"after"]
+
+
+def test_without_a_majority_nothing_is_discarded_until_a_member_returns():
+    lines = []
+    cluster = filled(log=lines.append)
+    leader, node = cluster.leader, follower(cluster)
+    other = 6 - leader - node
+    cluster.crash(other)
+    skip_id(cluster, node)
+    cluster.run(20_000)
+    assert (cluster[leader].comparison.disputed, cluster[node].comparison.disputed) == (
+        {node},
+        {leader},
+    )
+    assert scrub(cluster, leader, node) == ["disputed"] * 2
+    assert not (cluster[leader].rebuild.count or cluster[node].rebuild.count)
+    assert sum("no majority agrees" in line for line in lines) == 2
+
+    cluster.start(other)
+    assert cluster.run(5_000, lambda: cluster[node].is_diverged)
+    assert_rebuilt(cluster, node)
+    assert not any(cluster[each].comparison.disputed for each in (1, 2, 3))
+
+
+def test_rebuild_waits_until_the_directory_can_be_kept(monkeypatch):
+    def fail(path, to):
+        raise OSError(errno.ENOSPC, "no space left on device")
+
+    lines = []
+    cluster = filled(log=lines.append)
+    node = follower(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.disks[node], "link", fail)
+        diverge(cluster, node)
+        cluster.run(15_000)
+    assert cluster[node].is_diverged
+    assert any("could not be kept" in line and "no space" in line for line in lines)
+    assert_rebuilt(cluster, node)
+    assert len(list_copies(cluster, node)) == 1
+
+
+def test_number_of_copies_is_limited():
+    cluster = filled()
+    node, copies = follower(cluster), []
+    for _ in range(MAX_COPIES + 1):
+        diverge(cluster, node)
+        copies.append(f"data/{node}/diverged-{cluster[node].raft.diverged_index}")
+        assert_rebuilt(cluster, node)
+    assert set(list_copies(cluster, node)) == {*copies[: MAX_COPIES - 1], copies[-1]}
+
+
+def test_idle_cluster_compares_without_writing_entries():
+    cluster = filled()
+    last_index = cluster[1].raft.log.last_index
+    cluster.run(10_000)
+    assert cluster[1].raft.log.last_index == last_index
+    assert cluster[1].comparison.judge()[0].majority == {1, 2, 3}
+
+
+def test_states_are_not_compared_below_the_feature_level():
+    cluster = SimCluster(3)
+    cluster.config = msgspec.structs.replace(cluster.config, level=COMPARISON_LEVEL - 1)
+    cluster.start()
+    restart(cluster, 1, COMPARISON_LEVEL)
+    cluster.run(3_000)
+    skip_id(cluster, 1)
+    cluster.run(5_000)
+    assert (cluster[1].machine.level, cluster[1].rebuild.count) == (COMPARISON_LEVEL - 1, 0)

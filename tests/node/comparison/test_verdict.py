@@ -1,0 +1,50 @@
+"""The conclusions that node 1 draws from hashes."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftd.node.comparison.verdict import find_verdict
+
+THREE = [(1, 2, 3)]
+
+
+def conclude(hashes, voter_sets=THREE):
+    verdict = find_verdict(1, hashes, voter_sets)
+    assert not (verdict.has_diverged and verdict.is_disputed)
+    return "diverged" if verdict.has_diverged else "disputed" if verdict.is_disputed else "fine"
+
+
+@pytest.mark.parametrize(
+    ("letters", "voter_sets", "expected"),
+    [
+        ("aaa", THREE, "fine"),
+        ("aab", THREE, "fine"),
+        ("abb", THREE, "diverged"),
+        ("abc", THREE, "disputed"),
+        ("ab", THREE, "disputed"),
+        ("a", THREE, "fine"),
+        ("ab", [(1, 2)], "disputed"),
+        ("aabb", [(1, 2, 3, 4)], "disputed"),
+        ("abb", [(1, 2, 3, 4, 5)], "disputed"),
+        ("abb", [(1, 2)], "disputed"),  # node 3 is a learner
+        ("ab", [(2,)], "diverged"),  # node 1 is a learner
+        ("abbaa", [(1, 2, 3), (1, 4, 5)], "disputed"),
+    ],
+)
+def test_only_a_majority_of_the_voters_decides(letters, voter_sets, expected):
+    hashes = {node: {7: letter.encode()} for node, letter in enumerate(letters, 1)}
+    assert conclude(hashes, voter_sets) == expected
+
+
+def test_hashes_at_different_entries_are_not_compared():
+    assert conclude({1: {7: b"a"}, 2: {8: b"b"}, 3: {8: b"b"}}) == "fine"
+
+
+def test_newest_entry_with_a_majority_decides():
+    assert conclude({1: {7: b"a", 8: b"c"}, 2: {7: b"b", 8: b"c"}, 3: {7: b"b"}}) == "fine"
+    assert conclude({1: {7: b"a", 8: b"c"}, 2: {7: b"b", 8: b"d"}, 3: {7: b"b"}}) == "diverged"
+
+
+def test_agreement_before_a_member_failed_does_not_hide_a_dispute():
+    assert conclude({1: {7: b"a", 8: b"b"}, 2: {7: b"a", 8: b"c"}, 3: {7: b"a"}}) == "disputed"
