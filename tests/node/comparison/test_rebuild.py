@@ -184,7 +184,7 @@ def test_without_a_majority_nothing_is_discarded_until_a_member_returns():
         {leader},
     )
     assert scrub(cluster, leader, node) == ["disputed"] * 2
-    assert not (cluster[leader].rebuild.count or cluster[node].rebuild.count)
+    assert (cluster[leader].rebuild.count, cluster[node].rebuild.count) == (0, 0)
     assert sum("no majority agrees" in line for line in lines) == 2
 
     cluster.start(other)
