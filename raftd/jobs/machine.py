@@ -21,6 +21,7 @@ from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.handlers import (
     cancel_and_progress,
     damaged_bodies,
+    idle_periods,
     operation_table,
     parent_closing,
     put_runs,
@@ -135,6 +136,7 @@ class StateMachine(Queue):
                 schedules.tick(self, tick)
             case c.Directory(node, directory_id):
                 self.directories.setdefault(node, directory_id)
+        idle_periods.restart(self)
 
     def _apply_batch(self, batch: c.Batch) -> bool:
         """Apply a batch if it is next in sequence. Return whether an earlier batch is missing."""
@@ -220,7 +222,7 @@ class StateMachine(Queue):
         return first[0] if first is not None and (due_ms is None or first[0] < due_ms) else due_ms
 
     def close_all_sessions(self) -> None:
-        """Close all gateways and sessions, and release their jobs.
+        """Close all gateways and sessions, release their jobs, and suspend idle periods.
 
         This prepares the state for a new cluster.
         """
@@ -234,6 +236,7 @@ class StateMachine(Queue):
         self.step_limit = _NO_LIMIT
         connections.close_sessions(self)
         reservations.dispatch_remaining(self)  # remove closed sessions from the queues
+        idle_periods.suspend(self)
         self.gateways.clear()
         self.directories.clear()
         self.is_disk_space_low = False
