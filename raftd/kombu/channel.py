@@ -61,6 +61,9 @@ _QUEUES_PER_PUT = 100
 _FIRST_BINDINGS, _MAX_BINDINGS = 16, 1_000
 _ORDER_STRATEGIES = ("priority", "sorted", "round_robin")
 
+#: A value that differs for all sessions of all clients.
+SessionKey = tuple[bytes, int]
+
 
 class Lifetime(NamedTuple):
     """A tube's lifetime: whether it is temporary, and the idle time after which it expires."""
@@ -68,7 +71,7 @@ class Lifetime(NamedTuple):
     is_temporary: bool = False
     expires_s: float | None = None
     #: The session that declared the queue. A temporary queue may not outlive it.
-    session: int = 0
+    session: SessionKey | None = None
 
 
 class QoS(virtual.QoS):
@@ -121,7 +124,7 @@ class Channel(virtual.Channel):
         """Start without messages or temporary queues, as a new channel or in a forked process."""
         self._jobs: Jobs | None = None
         self._subscribed: dict[str, str] = {}  # the queues of the subscription, by tube
-        self._session = 0  # the session on which the consumers depend
+        self._session: SessionKey | None = None  # the session on which the consumers depend
         self._consumed: set[str] = set()  # auto-delete queues that this channel has consumed
         self._exclusive: set[str] = set()  # queues that are deleted with the channel
         self._unfinished: dict[str, Job] = {}  # by delivery tag
@@ -175,7 +178,7 @@ class Channel(virtual.Channel):
         level = self._get_message_priority(message)
         body = encode_message(message)
         client = self._bounded(options.get("timeout"))
-        queues = persist(client, partial(self._lookup, exchange, routing_key))
+        queues = persist(client, partial(self._route, exchange, routing_key))
         tubes = sorted({to_tube(queue or "") for queue in queues})
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
         job_options = find_job_options(message, level, self.reverse_priority)
@@ -184,19 +187,58 @@ class Channel(virtual.Channel):
         def to_key(tube: str) -> str:
             return prefix + blake2b(f"{key} {tube}".encode(), digest_size=16).hexdigest()
 
+        def put(tubes: list[str], suffix: str = "") -> int | None:
+            tube, *copy_to = tubes
+            put_key = to_key(tube + suffix)
+            id = publish(client, tube, body, copy_to=copy_to, key=put_key, **job_options)
+            if self._find_outdated(exchange):
+                # The put may have reached a restored cluster, which skipped the missing queues.
+                created = persist(client, partial(self._declare_again, exchange))
+                if id is None:
+                    return put(tubes, suffix)
+                if skipped := [tube for tube in tubes if tube in created]:
+                    put(skipped, f"{suffix} again")
+            return id
+
         pipeline, headers = find_pipeline(), message["headers"]
         if len(tubes) == 1 and pipeline is not None and pipeline.expects(headers):
+            repeat = partial(put, tubes)
             self.last_put = pipeline.publish(
-                client, headers["id"], tubes[0], body, key=to_key(tubes[0]), **job_options
+                client, headers["id"], tubes[0], body, repeat, key=to_key(tubes[0]), **job_options
             )
             return
         for start in range(0, len(tubes), step):
-            tube, *copy_to = tubes[start : start + step]
-            id = publish(client, tube, body, copy_to=copy_to, key=to_key(tube), **job_options)
+            id = put(tubes[start : start + step])
             if id is not None and len(tubes) == 1:
                 self.last_put = SentJob(id, job_options["run_at"])
                 if headers.get("retries") and (attempt := current_attempt.get()):
                     attempt.retry_id = id
+
+    def _route(self, exchange: str, routing_key: str) -> list[str | None]:
+        """Return the queues that receive a message."""
+        while True:
+            self._declare_again(exchange)
+            queues: list[str | None] = self._lookup(exchange, routing_key)
+            if not self._find_outdated(exchange):  # the lookup can start a new session
+                return queues
+
+    def _find_outdated(self, exchange: str) -> list[str]:
+        """Return the tubes of the exchange's routes that were declared in an earlier session.
+
+        The new session may belong to a cluster that was restored from a backup without them.
+        """
+        session, routes = self._transport.session, self._transport.routes.get(exchange, {})
+        return [tube for tube, lifetime in routes.items() if lifetime.session != session]
+
+    def _declare_again(self, exchange: str) -> set[str]:
+        """Declare the outdated tubes of an exchange, and return the tubes that were missing."""
+        created = set()
+        for tube in self._find_outdated(exchange):
+            session, routes = self._transport.session, self._transport.routes[exchange]
+            if self._declare(tube, routes[tube]):
+                created.add(tube)
+            routes[tube] = routes[tube]._replace(session=session)
+        return created
 
     # -- consume ------------------------------------------------------------------------------
 
@@ -229,7 +271,7 @@ class Channel(virtual.Channel):
     def basic_consume(self, queue: str, no_ack: bool, *arguments: Any, **options: Any) -> None:
         lifetime = self.connection.lifetimes.get(queue, Lifetime())
         if not self._active_queues:
-            self._session = lifetime.session if lifetime.is_temporary else self._client.session
+            self._session = lifetime.session if lifetime.is_temporary else self._transport.session
         super().basic_consume(queue, no_ack, *arguments, **options)
         if self.queue_order_strategy == "sorted":
             self._active_queues.sort()
@@ -264,7 +306,7 @@ class Channel(virtual.Channel):
         """Deliver the next received message to its consumer. Return whether there was a message."""
         if not self._active_queues or self._is_refused:
             return False
-        if self._client.session != self._session:
+        if self._transport.session != self._session:
             raise Unreachable("the cluster has ended the session and released its messages")
         if self._jobs is None:
             if self._takes_turns and len(self._unfinished) >= self._prefetch:
@@ -386,8 +428,8 @@ class Channel(virtual.Channel):
         previous = self.connection.lifetimes.get(queue, Lifetime())
         self.connection.lifetimes[queue] = lifetime  # `_tube` depends on it
         is_new = self._declare(self.find_tube(queue), lifetime, ttl_s)
-        self.connection.lifetimes[queue] = lifetime._replace(session=self._client.session)
-        if is_new or previous.session != self._client.session:
+        self.connection.lifetimes[queue] = lifetime._replace(session=self._transport.session)
+        if is_new or previous.session != self._transport.session:
             self.state.queue_bindings_delete(queue)  # otherwise, kombu would not bind it again
         if is_exclusive and is_new:  # an existing queue may be in use
             self._exclusive.add(queue)
@@ -402,6 +444,8 @@ class Channel(virtual.Channel):
         return is_new
 
     def _undeclare(self, tube: str) -> None:
+        for routes in self._transport.routes.values():
+            routes.pop(tube, None)
         found = self._client.policy(tube)
         if found is not None and found.policy.expires_s:
             self._client.set_policy(tube, None)
@@ -418,6 +462,11 @@ class Channel(virtual.Channel):
         lifetime = Lifetime(True) if is_temporary else Lifetime(bool(expires_s), expires_s)
         tube = binding_tube(exchange, routing_key, self._own_name(queue))
         persist(self._client, partial(self._declare, tube, lifetime))
+        if not is_temporary:
+            routes = self._transport.routes.setdefault(exchange, {})
+            if queue in self.connection.lifetimes:
+                routes[to_tube(queue)] = self.connection.lifetimes[queue]
+            routes[tube] = lifetime._replace(session=self._transport.session)
 
     def get_table(self, exchange: str) -> list[tuple[str, object, str]]:
         """Return the bindings of an exchange."""

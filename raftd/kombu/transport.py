@@ -12,6 +12,7 @@ from itertools import cycle
 from secrets import token_hex
 from time import monotonic
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from kombu.transport import virtual
 
@@ -26,7 +27,10 @@ from raftd.client.brokers.support import (
 )
 from raftd.client.errors import CONNECTION_ERRORS
 from raftd.client.url_parameters import without_secrets
-from raftd.kombu.channel import Channel, Lifetime
+from raftd.kombu.channel import Channel, Lifetime, SessionKey
+
+#: The `routes` of each kombu connection. They outlive a transport, which a reconnect replaces.
+_routes: WeakKeyDictionary[Any, dict[str, dict[str, Lifetime]]] = WeakKeyDictionary()
 
 
 def _find_url(connection: Any) -> str:
@@ -68,6 +72,8 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Transport:
         self._connect()
         self._reset()
+        #: For each exchange, the tubes of the durable queues and bindings that were declared.
+        self.routes = _routes.setdefault(self.client, {})
         super().establish_connection()
         return self
 
@@ -96,6 +102,12 @@ class Transport(virtual.Transport):
         """The client of this process."""
         self.check_process()
         return self._raftd or self._connect()
+
+    @property
+    def session(self) -> SessionKey:
+        """The client's current session. A restored cluster can repeat the number of a session."""
+        core = self.raftd.core
+        return core.token, core.ended_sessions
 
     def _connect(self) -> Client:
         url = _find_url(self.client)

@@ -19,6 +19,8 @@ kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[
 
 from raftd.client import Client, Refused, TubeFull, Unreachable  # noqa: E402
 from raftd.client.brokers.batches import call_all  # noqa: E402
+from raftd.client.brokers.follow_ups import publish  # noqa: E402
+from raftd.client.brokers.pipeline import Pipeline, close_pipeline, open_pipeline  # noqa: E402
 from raftd.client.calls import tubes as tube_calls  # noqa: E402
 from raftd.kombu import from_tube, to_tube  # noqa: E402
 from raftd.kombu.transport import _find_url  # noqa: E402
@@ -442,6 +444,67 @@ def test_idle_connection_outlasts_its_session(connection):
     end_session(connection)
     connection.Producer(exchange=queue.exchange).publish("pong", routing_key="a", declare=[queue])
     assert bodies(receive(connection, queue)) == ["pong"]
+
+
+def forget(raftd, connection, name):
+    """Start a new session in a cluster without the tubes that contain `name`, as a restore does."""
+    for stats in list(raftd.tubes(only_declared=True)):
+        if name in stats.tube:
+            raftd.undeclare(stats.tube)
+    end_session(connection)
+
+
+@pytest.mark.parametrize("kind", ["topic", "direct", "fanout"])
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_routes_are_declared_again_in_a_new_session(connection, raftd, kind, reconnects):
+    name = str(uuid4())
+    queue = kombu.Queue(name, kombu.Exchange(name, kind), "key")
+    connection.Producer().maybe_declare(queue)
+    forget(raftd, connection, name)
+    if reconnects:
+        connection.collect()
+    connection.Producer().publish(1, exchange=name, routing_key="key")
+    assert raftd.stats(name) is not None
+    assert raftd.stats(name).ready == 1
+
+
+@pytest.mark.parametrize("lost", ["a", "b", "ab"])
+def test_session_can_end_between_the_lookup_and_the_put(connection, raftd, lost):
+    name = str(uuid4())
+    queues = [kombu.Queue(name + end, kombu.Exchange(name, "fanout")) for end in "ab"]
+    ends = iter(lost)
+
+    def publish_late(*arguments, **options):
+        for end in ends:
+            forget(raftd, connection, name + end)
+        return publish(*arguments, **options)
+
+    with patch("raftd.kombu.channel.publish", publish_late):
+        connection.Producer().publish(1, exchange=name, declare=queues)
+    assert [stats and stats.ready for stats in map(raftd.stats, (name + "a", name + "b"))] == [1, 1]
+
+
+def test_member_of_a_chord_is_not_lost_in_a_new_session(connection, raftd):
+    name = str(uuid4())
+    queue = kombu.Queue(name, kombu.Exchange(name, "topic"), "key")
+    open_pipeline(name, ["member"])
+    headers = {"group": name, "id": "member"}
+    with patch.object(Pipeline, "check", lambda *_: forget(raftd, connection, name)):
+        connection.Producer(exchange=queue.exchange).publish(
+            1, routing_key="key", headers=headers, declare=[queue]
+        )
+    close_pipeline(name)
+    assert [stats.ready for stats in raftd.tubes() if stats.tube == name] == [1]
+
+
+def test_removed_binding_is_not_declared_again(connection, raftd):
+    name = str(uuid4())
+    queue = kombu.Queue(name, kombu.Exchange(name, "topic"), "key")(connection.default_channel)
+    queue.declare()
+    queue.queue_unbind()
+    end_session(connection)
+    connection.Producer().publish(1, exchange=name, routing_key="key")
+    assert raftd.stats(name).ready == 0
 
 
 @pytest.mark.parametrize(("name", "stored"), [("transient", 1), ("celeryev", 0)])

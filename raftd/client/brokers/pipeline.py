@@ -13,18 +13,12 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 from raftd.client import Client
 from raftd.client.brokers.batches import BATCH_SIZE
-from raftd.client.brokers.follow_ups import (
-    current_attempt,
-    mark_broker_puts,
-    publish,
-    record_errors,
-)
+from raftd.client.brokers.follow_ups import current_attempt, mark_broker_puts, record_errors
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls.base import Call
 from raftd.client.calls.tracing import trace_put
@@ -68,13 +62,18 @@ class Pipeline:
         return headers.get("group") == self.group_id and headers.get("id") in self._unsent
 
     def publish(
-        self, client: Client, task_id: str, tube: str, body: bytes, **options: Any
+        self,
+        client: Client,
+        task_id: str,
+        tube: str,
+        body: bytes,
+        repeat: Callable[[], int | None],
+        **options: Any,
     ) -> SentJob:
-        """Start a put. Raises the error of an earlier put."""
+        """Start a put, which `repeat` repeats if it fails. Raises the error of an earlier put."""
         self.check(BATCH_SIZE - 1)
         with record_errors(), mark_broker_puts():
             call = trace_put(put_calls.put_one(tube, body, put_calls.PutOptions(**options)))
-        repeat = partial(publish, client, tube, body, **options)
         put = _PendingPut(SentJob(None, options["run_at"]), call, client._new_queue(), repeat)
         with client._lock:
             client._start_call(call, put.reply.put)

@@ -189,6 +189,8 @@ class Requests(ABC):
         self.is_closed = False
         #: Number of session resumptions.
         self.resumed = 0
+        #: Number of sessions that have ended.
+        self.ended_sessions = 0
         #: The silence limit to request in each hello, or 0 for the node's default.
         self.silence_ms = 0
 
@@ -373,6 +375,7 @@ class Requests(ABC):
         if self._session == hello.session and hello.epoch > 1:
             self.resumed += 1
         elif self._session:
+            self.ended_sessions += 1
             calls = self._session_ended()
         self._session = hello.session
         self._unanswered_hellos -= 1
