@@ -29,6 +29,7 @@ class ScratchNode:
         self._cluster = LocalCluster(directory, 1, min_free_disk_bytes=0)
         self._guard: subprocess.Popen[bytes] | None = None
         self._bytes_without_keys: int | None = None
+        self._schedule_version = 0
         host, port = self._cluster.address(1, "client")
         self.url = f"raftd://{host}:{port}"
 
@@ -45,6 +46,7 @@ class ScratchNode:
             pass  # the last test has stopped the node or enabled authentication
         self.close()
         shutil.rmtree(self._cluster.directory / "data", ignore_errors=True)
+        self._schedule_version = 0
         self._cluster.start(1)
         # The guard stops the node if the test process is killed.
         self._guard = subprocess.Popen(
@@ -67,8 +69,8 @@ class ScratchNode:
     def _delete_contents(self) -> bool:
         """Delete schedules, policies, jobs, pauses and declarations. Return whether that is all."""
         with Client(self.url, timeout=_TIMEOUT_S) as queue:
-            for schedule in list(queue.schedules()):
-                queue.set_schedule(schedule.name, None)
+            if not self._delete_schedules(queue):
+                return False
             for policy in list(queue.policies()):
                 queue.set_policy(policy.tube, None)
             for stats in list(queue.tubes()):
@@ -83,6 +85,15 @@ class ScratchNode:
             for stats in list(queue.tubes(only_declared=True)):
                 queue.undeclare(stats.tube)
         return not self._has_idempotency_keys()
+
+    def _delete_schedules(self, queue: Client) -> bool:
+        """Delete the schedules. Return False if others were set, which the node may remember."""
+        names = [schedule.name for schedule in queue.schedules()]
+        # Each change increments the version, even the removal of a schedule that does not exist.
+        expected = self._schedule_version + 2 * len(names) + 1
+        for name in [*names, "none"]:
+            self._schedule_version = queue.set_schedule(name, None)
+        return self._schedule_version == expected
 
     def _has_idempotency_keys(self) -> bool:
         """Return whether the node stores idempotency keys.

@@ -194,6 +194,7 @@ plans = st.builds(
     st.builds(operations.NewJob, pris, st.just(0), ttrs, st.just(b"scheduled")),
     every_ms=st.just(1_000),
     skips_overlap=st.booleans(),
+    at_ms=st.sampled_from([0, 0, 1]),
 )
 names = st.sampled_from(["daily", "hourly"])
 about_schedules = st.one_of(

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import astuple, replace
 
+from raftd.jobs.containers.schedule_table import Schedule
 from raftd.limits import MAX_SCHEDULES
+from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import SCHEDULES_LEVEL
-from raftd.schema.policy import Policy
+from raftd.schema.levels import SCHEDULE_UPDATE_LEVEL, SCHEDULES_LEVEL
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.users import Quota, SetQuota
+from tests.jobs.auth.harness import ROOT, Secured
 from tests.jobs.harness import JOB, Schedules
 
 
@@ -40,7 +45,7 @@ def test_a_tick_of_a_changed_paused_or_removed_schedule_is_ignored():
     queue = Schedules()
     queue.plan()
     queue.tick(0, 1_000)
-    assert queue.plan() == r.ScheduleSet(2)
+    assert queue.plan(puts_missed=True) == r.ScheduleSet(2)
     assert queue.tick(0, 1_000) == queue.tick(1_000, 2_000) == 0
     assert queue.tick(0, 1_000, version=2) == 0
     assert queue.change(operations.PauseSchedule("daily", True)) == r.Paused()
@@ -169,4 +174,144 @@ def test_the_number_of_schedules_is_limited():
     for number in range(MAX_SCHEDULES):
         queue.plan(f"s{number}")
     assert queue.plan("more") == r.ScheduleRefused("too-many", 0)
-    assert queue.plan("s5") == r.ScheduleSet(MAX_SCHEDULES + 1)
+    assert queue.plan("s5", puts_missed=True) == r.ScheduleSet(MAX_SCHEDULES + 1)
+
+
+def set_once(queue: Schedules, name: str = "daily", **fields: object) -> r.ScheduleReply:
+    plan = operations.Plan(**{"tube": "mail", "job": JOB, "at_ms": 1_000} | fields)
+    return queue.change(operations.SetSchedule(name, plan))
+
+
+def run_once(queue: Schedules, name: str = "daily", **fields: object) -> int:
+    """Set a one-time schedule, apply its ticks, and return the number of jobs that it puts."""
+    version = set_once(queue, name, **fields).version
+    queue.tick(0, 1_000, version=version, name=name)
+    return queue.tick(1_000, 0, version=version, name=name)
+
+
+@pytest.mark.parametrize("version", [None, 1])
+def test_setting_an_unchanged_schedule_has_no_effect(version):
+    queue = Schedules()
+    headers = (("a", "1"), ("b", "2"))
+    queue.plan(skips_overlap=True, headers=headers)
+    queue.tick(0, 1_000)
+    assert queue.plan(version=version, skips_overlap=True, headers=headers) == r.ScheduleSet(1)
+    assert queue.tick(1_000, 2_000) == 1  # proposed before the schedule was set again
+    queue.plan(version=version, skips_overlap=True, headers=headers[::-1])
+    assert (queue.tick(2_000, 3_000), queue.daily.skipped) == (0, 1)
+    queue.change(operations.PauseSchedule("daily", True))
+    before = astuple(queue.daily)
+    queue.plan(version=version, skips_overlap=True, headers=headers)
+    assert astuple(queue.daily) == before
+
+
+def test_an_unchanged_schedule_must_still_have_the_expected_version():
+    queue = Schedules()
+    queue.plan()
+    assert queue.plan(version=0) == queue.plan(version=2) == r.ScheduleRefused("conflict", 1)
+
+
+def test_a_changed_schedule_keeps_its_state():
+    queue = Schedules()
+    queue.plan()
+    queue.tick(0, 1_000)
+    queue.tick(1_000, 2_000)
+    assert queue.plan(skips_overlap=True) == r.ScheduleSet(2)
+    assert queue.tick(2_000, 3_000, version=2) == 0
+    assert astuple(queue.daily)[3:] == (False, 3_000, 2_000, 1, 1, 1)
+    queue.change(operations.SetSchedule("daily", operations.Plan("mail", JOB, every_ms=5)))
+    assert astuple(queue.daily)[3:] == (False, 0, 2_000, 1, 1, 1)
+    queue.change(operations.PauseSchedule("daily", True))
+    queue.plan()
+    assert queue.daily.is_paused
+
+
+def test_a_one_time_schedule_runs_again_only_if_it_has_changed():
+    queue = Schedules()
+    assert run_once(queue) == 1
+    queue.restarted()
+    assert set_once(queue) == r.ScheduleSet(1)
+    assert not queue.machine.schedules.by_name
+    assert [run_once(queue, tube="other"), run_once(queue, tube="other")] == [1, 0]
+
+
+def test_completed_schedules_of_one_user_do_not_displace_those_of_another():
+    queue = Schedules()
+    table = queue.machine.schedules
+    run_once(queue, "first")
+    for number in range(MAX_SCHEDULES + 5):
+        table.complete(Schedule(f"s{number}", 1, operations.Plan("mail", JOB, at_ms=1)), "ann")
+    assert list(table.completed) == ["first", *(f"s{n}" for n in range(6, MAX_SCHEDULES + 5))]
+    assert run_once(queue, "first") == 0
+
+
+def test_a_manual_run_does_not_hide_the_unfinished_job():
+    queue = Schedules()
+    queue.plan(skips_overlap=True)
+    queue.tick(0, 1_000)
+    queue.tick(1_000, 2_000)
+    assert queue.change(operations.RunSchedule("daily")) == r.InsertedMany(2, 1, False)
+    queue.request(operations.Delete([(2, 0)]))
+    assert queue.tick(2_000, 3_000) == 0
+    queue.request(operations.Delete([(1, 0)]))
+    queue.change(operations.RunSchedule("daily"))
+    assert (queue.tick(3_000, 4_000), queue.daily.last_job) == (0, 3)
+
+
+@pytest.mark.parametrize(
+    ("restriction", "remedy"),
+    [
+        (c.DiskSpace(True), c.DiskSpace(False)),
+        (c.MemoryLimit(10_000, 1), c.MemoryLimit(10_000_000, 1)),
+        (
+            c.Batch(1, 1, 4, [c.SetPolicies(1, [PolicyChange("mail", Policy(max_jobs=1))])]),
+            c.Batch(1, 1, 5, [c.SetPolicies(1, [PolicyChange("mail", None)])]),
+        ),
+    ],
+    ids=["disk", "memory", "tube"],
+)
+def test_a_one_time_schedule_waits_for_room(restriction, remedy):
+    queue = Schedules()
+    queue.do(*(c.Put(1, 0, 0, 60_000, bytes(400), "mail") for _ in range(30)))
+    set_once(queue)
+    queue.tick(0, 1_000)
+    queue.entry(restriction)
+    assert [queue.tick(1_000, 0), queue.tick(1_000, 0)] == [0, 0]
+    queue.restarted()
+    queue.entry(remedy)
+    assert [queue.tick(1_000, 0), queue.tick(1_000, 0)] == [1, 0]
+
+
+def test_a_one_time_schedule_waits_for_the_quota_of_its_owner():
+    queue = Secured()
+    queue.change(SetQuota("root", Quota(bytes_per_s=1)))
+    plan = operations.Plan("mail", JOB, at_ms=1_000)
+    queue.do(c.ChangeSchedule(ROOT, operations.SetSchedule("once", plan)))  # uses up the quota
+    queue.entry(c.Tick("once", 1, 0, 1_000, False))
+    for later_ms, jobs in [(0, 0), (10_000, 1)]:
+        queue.entry(c.Tick("once", 1, 1_000, 0, True), later_ms)
+        assert len(queue.machine.jobs) == jobs
+
+
+def test_a_one_time_schedule_with_an_oversized_job_is_paused():
+    queue = Schedules()
+    set_once(queue)
+    queue.tick(0, 1_000)
+    queue.entry(replace(queue.machine.settings, max_job_size=1))
+    assert queue.tick(1_000, 0) == 0
+    assert queue.daily.is_paused
+
+
+def test_schedules_start_over_and_vanish_before_the_update_level():
+    queue = Schedules(mail=Policy(max_jobs=2))
+    queue.machine.level = SCHEDULE_UPDATE_LEVEL - 1
+    queue.plan(skips_overlap=True)
+    queue.tick(0, 1_000)
+    queue.tick(1_000, 2_000)
+    queue.change(operations.RunSchedule("daily"))
+    assert queue.daily.last_job == 2
+    assert queue.plan(skips_overlap=True) == r.ScheduleSet(2)
+    assert astuple(queue.daily)[3:] == (False, 0, 0, 0, 0, 0)
+    assert run_once(queue) == 0
+    assert not queue.machine.schedules.by_name
+    assert set_once(queue) == r.ScheduleSet(4)

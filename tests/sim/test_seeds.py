@@ -102,6 +102,9 @@ CAUGHT_BY = {
     "occurrence put by each leader": find_test(
         "tests/jobs/test_schedules.py", "test_each_occurrence_is_put_once_despite_leader_changes"
     ),
+    "idle periods include the restore": find_test(
+        "tests/jobs/test_idle_periods.py", "test_restored_parent_can_be_closed"
+    ),
     "cycle of dead letter tubes accepted": find_test(
         "tests/jobs/policies/test_policies.py", "test_cycles_of_dead_letter_tubes_are_rejected"
     ),

@@ -39,6 +39,14 @@ def test_reset_deletes_the_contents_without_a_restart(node):
         assert queue.session == session
 
 
+def test_one_time_schedule_runs_again_after_a_reset(node):
+    for _ in range(2):
+        node.reset()
+        with Client(node.url) as queue:
+            queue.set_schedule("launch", {"tube": "mail", "at": "2020-01-01T00:00:00Z"})
+            queue.reserve("mail", timeout=10).delete()
+
+
 def test_reset_removes_idempotency_keys_and_reserved_jobs(node):
     node.reset()
     with Client(node.url) as queue:

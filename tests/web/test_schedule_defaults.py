@@ -86,3 +86,14 @@ def test_a_schedule_set_before_level_8_keeps_its_values():
     queue = Schedules(mail=POLICY)
     queue.do(msgspec.convert(older, c.ChangeSchedule))
     assert run_occurrence(queue) == (65_536, 60_000)
+
+
+def test_one_time_schedule_that_has_run_can_be_set_again():
+    cluster, listener = create_listener()
+    schedule, replies = {"tube": "mail", "at": "2001-01-01T00:00:00Z"}, []
+    for _ in range(2):
+        status, shown = listener.request("PUT", "/v1/schedules/launch", schedule)
+        replies.append((status, shown["version"]))
+        cluster.run(2_000)
+    assert replies == [(200, 1)] * 2
+    assert len(cluster[1].machine.jobs) == 1

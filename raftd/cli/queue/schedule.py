@@ -111,7 +111,8 @@ def add(
         name, {field: value for field, value in fields.items() if value is not None}, version
     )
     if at is not None and fields["at"] < datetime.now(UTC):
-        click.echo(f"{format_time(fields['at'])} is in the past, so the job is put now", err=True)
+        text = "is in the past, so the job is put now, unless this schedule has already run"
+        click.echo(f"{format_time(fields['at'])} {text}", err=True)
 
 
 @schedule.command("list", short_help="List the schedules.")

@@ -2,8 +2,9 @@
 
 The resident size of the process is unsuitable for a limit, because it does not fall when jobs are
 deleted. The estimate is an upper bound for a state that was loaded from a snapshot, in which no
-objects are shared, except for about 15 KB that an empty state needs too. The audit log and the
-outcomes of removed jobs have bounds of their own, and do not count toward the limit.
+objects are shared, except for about 15 KB that an empty state needs too. The audit log, the
+outcomes of removed jobs and the records of completed schedules have bounds of their own, and do not
+count toward the limit.
 """
 
 from __future__ import annotations
@@ -77,4 +78,5 @@ def estimate_bytes(queue: Queue) -> int:
     """Return the memory that the state uses on this node, with audit log and buffered bodies."""
     records = len(queue.access.records) + len(queue.access.tube_audit_records)
     local_bytes = sizes.EMPTY_TABLES + records * sizes.AUDIT_RECORD + queue.bodies.resident_bytes
+    local_bytes += len(queue.schedules.completed) * sizes.SCHEDULE
     return estimate_shared_bytes(queue) + local_bytes

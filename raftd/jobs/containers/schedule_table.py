@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from hashlib import sha256
+from typing import NamedTuple
+
 import msgspec
+from msgspec.structs import replace
 
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.tracking.job_details import JobDetails
 from raftd.limits import MAX_SCHEDULES
 from raftd.schema import replies as r
+from raftd.schema.levels import SCHEDULE_UPDATE_LEVEL, downgrade, required_level
 from raftd.schema.operations import Plan
 
 
@@ -30,6 +36,29 @@ class Schedule(msgspec.Struct, gc=False):
     skipped: int = 0
 
 
+class CompletedSchedule(NamedTuple):
+    """The record of a one-time schedule that has run, which keeps it from running again."""
+
+    version: int
+    plan_hash: bytes
+    owner: str
+
+
+def _sort_headers(plan: Plan) -> Plan:
+    return replace(plan, headers=tuple(sorted(plan.headers)))
+
+
+def _hash_plan(plan: Plan) -> bytes:
+    """Return a hash that stays the same when a later feature level adds fields to `Plan`."""
+    level = max(SCHEDULE_UPDATE_LEVEL, required_level(plan))
+    return sha256(msgspec.msgpack.encode(downgrade(_sort_headers(plan), level))).digest()
+
+
+def _has_same_times(first: Plan, second: Plan) -> bool:
+    fields = ("cron", "zone", "every_ms", "at_ms")
+    return all(getattr(first, field) == getattr(second, field) for field in fields)
+
+
 def plan_bytes(plan: Plan) -> int:
     """Return the approximate memory for the body and headers of a schedule's job."""
     return len(plan.job.body) + JobDetails(plan.headers).size_bytes
@@ -40,8 +69,8 @@ def without_body(schedule: Schedule) -> Schedule:
 
     Listings set `body_omitted` to distinguish an omitted body from an empty one."""
     plan = schedule.plan
-    bare = msgspec.structs.replace(plan, job=msgspec.structs.replace(plan.job, body=b""))
-    return msgspec.structs.replace(schedule, plan=bare)
+    bare = replace(plan, job=replace(plan.job, body=b""))
+    return replace(schedule, plan=bare)
 
 
 class Schedules:
@@ -52,6 +81,8 @@ class Schedules:
         self.last_version = 0
         #: The user (`Access.identity`) who has set each schedule, since feature level 9.
         self.owners: dict[str, str] = {}
+        #: At most `MAX_SCHEDULES` records, oldest first. Since `SCHEDULE_UPDATE_LEVEL`.
+        self.completed: dict[str, CompletedSchedule] = {}
         self.body_bytes = 0  # total size of the job bodies and headers
         #: (next_ms, name) of the schedules that are not paused.
         self.due: SortedPages[tuple[int, str]] = SortedPages()
@@ -68,10 +99,35 @@ class Schedules:
         if not schedule.is_paused:
             self.due.remove((schedule.next_ms, schedule.name))
 
+    def complete(self, schedule: Schedule, owner: str) -> None:
+        """Record that a schedule has had its last occurrence.
+
+        If there are too many records, remove the oldest record of the owner with the most.
+        """
+        completed = self.completed
+        completed[schedule.name] = CompletedSchedule(
+            schedule.version, _hash_plan(schedule.plan), owner
+        )
+        if len(completed) > MAX_SCHEDULES:
+            counts = Counter(record.owner for record in completed.values())
+            del completed[max(completed, key=lambda name: counts[completed[name].owner])]
+
+    def find_unchanged(self, name: str, plan: Plan, version: int | None) -> int:
+        """Return the version of the schedule if `set` would only repeat its plan, or else 0."""
+        existing, record = self.by_name.get(name), self.completed.get(name)
+        if existing is not None and version in (None, existing.version):
+            return existing.version if _sort_headers(plan) == _sort_headers(existing.plan) else 0
+        if record is not None and not version:
+            return record.version if _hash_plan(plan) == record.plan_hash else 0
+        return 0
+
     def set(
-        self, name: str, plan: Plan | None, version: int | None
+        self, name: str, plan: Plan | None, version: int | None, keeps_state: bool
     ) -> r.ScheduleSet | r.ScheduleRefused:
-        """Create, replace or remove a schedule."""
+        """Create, replace or remove a schedule.
+
+        With `keeps_state`, a replacement keeps all state but the next occurrence of other times.
+        """
         existing = self.by_name.get(name)
         current_version = existing.version if existing is not None else 0
         if version not in (None, current_version):
@@ -82,7 +138,10 @@ class Schedules:
         if existing is not None:
             self.drop(existing)
         if plan is not None:
-            self.add(Schedule(name, self.last_version, plan))
+            self.completed.pop(name, None)
+            old = existing if existing is not None and keeps_state else Schedule(name, 0, plan)
+            next_ms = old.next_ms if _has_same_times(old.plan, plan) else 0
+            self.add(replace(old, version=self.last_version, plan=plan, next_ms=next_ms))
         return r.ScheduleSet(self.last_version)
 
     def pause(self, name: str, is_paused: bool) -> r.NotFound | r.Paused:

@@ -22,7 +22,12 @@ from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.commands import Tick
-from raftd.schema.levels import SCHEDULES_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import (
+    SCHEDULE_UPDATE_LEVEL,
+    SCHEDULES_LEVEL,
+    VERSION_0_3_LEVEL,
+    VERSION_0_4_LEVEL,
+)
 
 
 def tick(queue: Queue, tick: Tick) -> None:
@@ -44,20 +49,32 @@ def tick(queue: Queue, tick: Tick) -> None:
     is_correction = supports_corrections and not tick.puts and 0 < tick.next_ms < tick.due_ms
     if 0 < tick.next_ms <= tick.due_ms and not is_correction:
         return
-    schedules.drop(schedule)
     if tick.due_ms and not is_correction:
+        should_put = tick.puts and not _would_overlap(queue, schedule.plan, schedule.last_job)
+        rejection = _put(queue, schedule, _find_owner(queue, schedule)) if should_put else None
+        if rejection and _is_one_time(queue, schedule):
+            # The leader repeats the tick until there is room, which cannot help an oversized job.
+            schedules.pause(schedule.name, type(rejection) is r.JobTooBig)
+            return
         if tick.puts or not supports_corrections:
             schedule.last_ms = tick.due_ms
-        overlaps = schedule.plan.skips_overlap and _is_unfinished(queue, schedule.last_job)
-        if tick.puts and not overlaps and not _put(queue, schedule, _find_owner(queue, schedule)):
+        if should_put and not rejection:
             schedule.put += 1
         else:
             schedule.skipped += 1
+    schedules.drop(schedule)
     schedule.next_ms = tick.next_ms
     if tick.next_ms:
         schedules.add(schedule)
-    else:
-        schedules.owners.pop(schedule.name, None)
+        return
+    owner = schedules.owners.pop(schedule.name, "")
+    if _is_one_time(queue, schedule):
+        schedules.complete(schedule, owner)
+
+
+def _is_one_time(queue: Queue, schedule: Schedule) -> bool:
+    """Return whether the rules for one-time schedules apply. Lower levels have no such rules."""
+    return schedule.plan.at_ms > 0 and queue.level >= SCHEDULE_UPDATE_LEVEL
 
 
 def _find_owner(queue: Queue, schedule: Schedule) -> User | None:
@@ -66,24 +83,32 @@ def _find_owner(queue: Queue, schedule: Schedule) -> User | None:
     return user if user is not None and user.has_put_quota else None
 
 
-def _is_unfinished(queue: Queue, id: int) -> bool:
-    """Return whether the job exists and is unfinished.
+def _would_overlap(queue: Queue, plan: o.Plan, id: int) -> bool:
+    """Return whether the plan skips overlaps, and the job `id` is unfinished.
 
     At `SCHEDULES_LEVEL` and above, dead and buried jobs count as finished.
     """
-    job = queue.jobs.get(id)
+    job = queue.jobs.get(id) if plan.skips_overlap else None
     if job is None or queue.level < SCHEDULES_LEVEL:
         return job is not None
     return job.state is not JobState.BURIED and not queue.policy_record(job).dead_reason
 
 
 def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) -> r.ScheduleReply:
+    """Create, replace or remove a schedule. Setting an unchanged schedule has no effect."""
     name, plan = operation.name, operation.plan
+    keeps_state = queue.level >= SCHEDULE_UPDATE_LEVEL
+    if (
+        keeps_state
+        and plan is not None
+        and (version := queue.schedules.find_unchanged(name, plan, operation.version))
+    ):
+        return r.ScheduleSet(version)
     existing = queue.schedules.by_name.get(name)
     exists = existing is not None
     if plan is not None and (rejection := _admit_plan(queue, session, plan, existing)):
         return rejection
-    reply = queue.schedules.set(name, plan, operation.version)
+    reply = queue.schedules.set(name, plan, operation.version, keeps_state)
     if type(reply) is r.ScheduleSet:
         queue.schedules.owners.pop(name, None)
         if plan is not None and queue.level >= VERSION_0_4_LEVEL and queue.access.is_enabled:
@@ -121,6 +146,7 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
     if schedule is None:
         return r.NotFound()
     payer = admission.find_payer(queue, session)
+    previous_id = schedule.last_job
     if queue.level < VERSION_0_4_LEVEL:
         # The quota comes first, and any other rejection is reported as a full tube.
         size_bytes = len(schedule.plan.job.body)
@@ -135,7 +161,10 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
         # Released clients expect no other rejections here.
         return rejection if type(rejection) is r.OverQuota else r.TubeFull()
     audit.record(queue, session, "run-schedule", operation.name)
-    return r.InsertedMany(schedule.last_job, 1, False)
+    reply = r.InsertedMany(schedule.last_job, 1, False)
+    if queue.level >= SCHEDULE_UPDATE_LEVEL and _would_overlap(queue, schedule.plan, previous_id):
+        schedule.last_job = previous_id
+    return reply
 
 
 def _put(queue: Queue, schedule: Schedule, payer: User | None) -> admission.Rejection | None:

@@ -7,6 +7,8 @@ the next occurrence. The state machine therefore needs neither a clock nor time 
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import takewhile
+from typing import NamedTuple
 
 from raftd.jobs.containers.schedule_table import Schedule
 from raftd.jobs.machine import StateMachine
@@ -25,8 +27,17 @@ MISSED_AFTER_MS = 60_000
 #: Maximum number of schedules that one poll evaluates. A cron expression can take up to 1 ms.
 _SCHEDULES_PER_POLL = 10
 
-#: Milliseconds before retrying a schedule that this node cannot evaluate.
-_RETRY_MS = 60_000
+#: The first and the longest delay in milliseconds before retrying a schedule that is still due:
+#: a one-time schedule whose job was rejected, or a schedule that this node cannot evaluate.
+_FIRST_RETRY_MS, _MAX_RETRY_MS = 250, 30_000
+
+
+class _Retry(NamedTuple):
+    """The monotonic time of the next attempt on a version of a schedule, and the delay until it."""
+
+    version: int
+    at_ms: int
+    delay_ms: int
 
 
 class ScheduleProposals:
@@ -37,8 +48,8 @@ class ScheduleProposals:
         self._clocks = clocks
         #: Log index of the last entry proposed for each schedule.
         self._proposed_indexes: dict[str, int] = {}
-        #: Monotonic time at which to retry each schedule that could not be evaluated.
-        self._retry_at_ms: dict[str, int] = {}
+        #: The due schedules whose last attempt has failed or may fail.
+        self._retries: dict[str, _Retry] = {}
         #: Schedules whose next occurrence was calculated by another leader or before a clock jump.
         self._to_recalculate: list[str] = []
         #: Number of clock jumps that `_to_recalculate` takes into account.
@@ -54,22 +65,34 @@ class ScheduleProposals:
         schedules, budget = machine.schedules, _SCHEDULES_PER_POLL
         if not schedules.due or not can_propose(self._raft, machine):
             return
-        for next_ms, name in schedules.due:
-            if next_ms > self._clocks.wall_ms or not budget:
-                break
-            if (
-                self._is_pending(name, machine)
-                or self._retry_at_ms.get(name, 0) > self._raft.now_ms
-            ):
-                continue
+        for name in self._select_due(machine)[:budget]:
             budget -= 1
             if not self._propose(schedules.by_name[name], _next_tick):
                 break
         if machine.level >= SCHEDULES_LEVEL:
             self._recalculate(machine, budget)
-        for table in (self._proposed_indexes, self._retry_at_ms):
-            if len(table) > 2 * MAX_SCHEDULES:
-                table.clear()
+        if len(self._proposed_indexes) > 2 * MAX_SCHEDULES:
+            self._proposed_indexes.clear()
+
+    def _select_due(self, machine: StateMachine) -> list[str]:
+        """Return the schedules to evaluate now. Retries come last, so that they delay no others."""
+        schedules, wall_ms = machine.schedules, self._clocks.wall_ms
+        due = [name for _, name in takewhile(lambda item: item[0] <= wall_ms, schedules.due)]
+        self._retries = retries = {
+            name: retry
+            for name in due
+            if (retry := self._retries.get(name))
+            and retry.version == schedules.by_name[name].version
+        }
+        names = [name for name in due if name not in retries]
+        names += [name for name, retry in retries.items() if retry.at_ms <= self._raft.now_ms]
+        return [name for name in names if not self._is_pending(name, machine)]
+
+    def _plan_retry(self, schedule: Schedule) -> None:
+        last = self._retries.get(schedule.name)
+        delay_ms = min(2 * last.delay_ms, _MAX_RETRY_MS) if last else _FIRST_RETRY_MS
+        at_ms = self._raft.now_ms + delay_ms
+        self._retries[schedule.name] = _Retry(schedule.version, at_ms, delay_ms)
 
     def _recalculate(self, machine: StateMachine, budget: int) -> None:
         """Recalculate up to `budget` schedules after a leader change or a clock jump."""
@@ -100,12 +123,14 @@ class ScheduleProposals:
             tick = make_tick(schedule, self._clocks.wall_ms)
         except (KeyError, OSError, ValueError, OverflowError):
             # Keep the schedule, because another node may support its time zone.
-            self._retry_at_ms[schedule.name] = self._raft.now_ms + _RETRY_MS
+            self._plan_retry(schedule)
             return True
         if tick is not None:
             if not try_propose(self._raft, encode_payload(tick)):
                 return False
             self._proposed_indexes[schedule.name] = self._raft.log.last_index
+            if tick.puts and schedule.plan.at_ms:
+                self._plan_retry(schedule)
         return True
 
 

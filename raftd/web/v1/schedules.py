@@ -97,7 +97,7 @@ class ScheduleApi(QueueApi):
         ),
     )
     async def _set_schedule(self, request: RoutedRequest) -> ScheduleView:
-        """Create or replace a schedule."""
+        """Create or replace a schedule. Setting an unchanged schedule has no effect."""
         try:
             plan = to_plan(request.body)
         except ValueError as error:
@@ -110,7 +110,11 @@ class ScheduleApi(QueueApi):
             if problem := await exchange.compute(lambda: find_time_problem(plan), CRON_STEPS):
                 raise Rejected("bad-schedule", problem)
         operation = operations.SetSchedule(request.parts["name"], plan, request.query.expected)
-        return await self._change(request, operation)
+        reply = await self._submit(request, operation)
+        machine = self._node.machine
+        # A one-time schedule that has run no longer exists.
+        schedule = machine.schedules.by_name.get(operation.name)
+        return _schedule_view(machine, schedule or Schedule(operation.name, reply.version, plan))
 
     @route(
         "DELETE",
@@ -132,8 +136,12 @@ class ScheduleApi(QueueApi):
     )
     async def _pause_schedule(self, request: RoutedRequest) -> ScheduleView:
         """Pause or resume a schedule."""
-        operation = operations.PauseSchedule(request.parts["name"], request.body.paused)
-        return await self._change(request, operation)
+        name = request.parts["name"]
+        await self._submit(request, operations.PauseSchedule(name, request.body.paused))
+        schedule = self._node.machine.schedules.by_name.get(name)
+        if schedule is None:  # removed concurrently
+            raise Rejected("no-schedule")
+        return _schedule_view(self._node.machine, schedule)
 
     @route(
         "POST",
@@ -145,16 +153,6 @@ class ScheduleApi(QueueApi):
         """Put a schedule's job now."""
         reply = await self._submit(request, operations.RunSchedule(request.parts["name"]))
         return s.Stored([reply.first])
-
-    async def _change(
-        self, request: RoutedRequest, operation: operations.ScheduleOperation
-    ) -> ScheduleView:
-        """Run an operation and return the changed schedule. Raises Rejected."""
-        await self._submit(request, operation)
-        schedule = self._node.machine.schedules.by_name.get(request.parts["name"])
-        if schedule is None:  # removed concurrently
-            raise Rejected("no-schedule")
-        return _schedule_view(self._node.machine, schedule)
 
     async def _submit(self, request: RoutedRequest, operation: operations.ScheduleOperation) -> Any:
         """Run an operation and return the reply. Raises Rejected."""

@@ -11,6 +11,7 @@ from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema.levels import FEATURE_LEVEL, SCHEDULES_LEVEL
+from raftd.schema.policy import Policy, PolicyChange
 from tests.node.harness import Client, follower, started
 
 JOB = operations.NewJob(1, 0, 60_000, b"tick")
@@ -226,3 +227,43 @@ def test_schedule_follows_clock_only_from_feature_level():
     clocks.ahead_ms[1] = -HOUR_MS
     clocks.run(2_000)
     assert beat(clocks).next_ms == next_ms
+
+
+def fill_tube(clocks: Clocks, client: Client) -> None:
+    number = client.session.number
+    client.submit(c.SetPolicies(number, [PolicyChange("full", Policy(max_jobs=1))]))
+    client.submit(c.Put(number, 0, 0, 60_000, b"first", "full"))
+    clocks.run(500)
+
+
+def set_overdue(client: Client, name: str) -> None:
+    operation = operations.SetSchedule(name, operations.Plan("full", JOB, at_ms=1))
+    client.submit(c.ChangeSchedule(client.session.number, operation))
+
+
+def test_one_time_schedule_waits_for_room_with_few_entries():
+    clocks = Clocks()
+    client, node = Client(clocks, 1), clocks[1]
+    fill_tube(clocks, client)
+    set_overdue(client, "once")
+    clocks.run(60_000)
+    last = node.raft.log.last_index
+    clocks.run(60_000)
+    assert node.raft.log.last_index - last == 2
+    client.submit(c.Delete(client.session.number, 1))
+    clocks.run(31_000)
+    assert [job.body for job in node.machine.jobs.values()] == [JOB.body]
+    assert not node.machine.schedules.by_name
+
+
+def test_waiting_schedules_do_not_delay_others():
+    clocks = Clocks()
+    client = Client(clocks, 1)
+    fill_tube(clocks, client)
+    for number in range(300):
+        set_overdue(client, f"once-{number}")
+    assert clocks.run(20_000, lambda: len(clocks[1].machine.schedules.by_name) == 300)
+    clocks.run(7_000)  # the first attempts are not retries
+    clocks.plan(every_ms=500)
+    assert clocks.put_in(3_000) in (5, 6, 7)
+    assert len(clocks[1].machine.schedules.by_name) == 301

@@ -108,6 +108,7 @@ class SimSession:
         self._number = number
         self._tubes = tubes
         self._jobs = jobs
+        self._last_schedule: operations.SetSchedule | None = None
         #: Schedules that are being removed.
         self._removing: set[str] = set()
         self._random = Random(f"session {number}")
@@ -262,7 +263,7 @@ class SimSession:
                     operations.Replay(selection, actions[z % 4], tube if x % 2 else "", ids=ids)
                 )
             case "schedule":
-                self._request(_choose_schedule_operation(x, y, z, tube, self._choose_details(x, y)))
+                self._change_schedule(tube, x, y, z)
             case "defaults" if self._level >= VERSION_0_3_LEVEL:
                 self._schedule_with_defaults(tube, y, z)
             case "break":
@@ -335,6 +336,15 @@ class SimSession:
             self._now_s + _TIMEOUT_S,
             _ignore_result,
         )
+
+    def _change_schedule(self, tube: str, x: int, y: int, z: int) -> None:
+        """Send an operation on a schedule, or set the last one again, as a restart does."""
+        operation = _choose_schedule_operation(x, y, z, tube, self._choose_details(x, y))
+        if isinstance(operation, operations.SetSchedule):
+            if self._last_schedule and y % 5 < 2 and self._is_supported(self._last_schedule):
+                operation = self._last_schedule
+            self._last_schedule = operation
+        self._request(operation)
 
     def _schedule_with_defaults(self, tube: str, y: int, z: int) -> None:
         """Give a tube defaults, and set a schedule that takes one or both of them."""
@@ -551,13 +561,14 @@ def _choose_schedule_operation(
     if z % 4 == 1:
         return operations.RunSchedule(name)
     job = operations.NewJob(y % 3 * 1_000, 0, 4_000, b"scheduled")
-    every_ms = (300, 700, 2_000)[y % 3]
+    every_ms = (300, 700, 2_000, 0)[y // 3 % 4]
     return operations.SetSchedule(
         name,
         operations.Plan(
             tube,
             job,
             every_ms=every_ms,
+            at_ms=0 if every_ms else 1,
             puts_missed=x % 2 == 0,
             skips_overlap=z % 3 == 0,
             **details,

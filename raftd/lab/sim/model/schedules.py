@@ -1,7 +1,7 @@
 """Reference model of schedules, used by `queue.py`.
 
 A schedule is a dict of its version, plan, paused flag, next and last occurrences, last job and
-counters.
+counters. `completed_schedules` has the one-time schedules that have run.
 """
 
 from __future__ import annotations
@@ -20,6 +20,10 @@ _PLAN_DEFAULTS: tuple[Any, ...] = (False, False, [], 0)
 #: Feature level from which the next occurrence can move to an earlier time, and a dead job no
 #: longer counts as running.
 _CORRECTIONS_LEVEL = 7
+#: Feature level from which a schedule keeps its state, and a one-time schedule waits for room.
+_UPDATE_LEVEL = 10
+#: The fields of a plan: cron, zone, every_ms and at_ms.
+_TIMES, _AT = slice(2, 6), 5
 
 Model = Any  # avoids a circular import
 
@@ -30,9 +34,13 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
     if tag == SET:
         plan, version = rest
         plan = plan and [*plan, *_PLAN_DEFAULTS[len(plan) - 8 :]]
+        current_version = schedule["version"] if schedule is not None else 0
+        known = schedule or model.completed_schedules.get(name)
+        is_update = model.level >= _UPDATE_LEVEL and plan is not None and known is not None
+        if is_update and version in (None, current_version) and _is_same(plan, known["plan"]):
+            return [SCHEDULE_SET, known["version"]]
         if plan is not None and (refusal := _admit_plan(model, key, plan, schedule)):
             return refusal
-        current_version = schedule["version"] if schedule is not None else 0
         if version is not None and version != current_version:
             return [SCHEDULE_REFUSED, "conflict", current_version]
         if plan is not None and schedule is None and len(model.schedules) >= _MAX_SCHEDULES:
@@ -53,7 +61,12 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
                 "put": 0,
                 "skipped": 0,
             }
+            if is_update and schedule is not None:
+                new |= {key: schedule[key] for key in ("paused", "last", "job", "put", "skipped")}
+                if plan[_TIMES] == schedule["plan"][_TIMES]:
+                    new["next"] = schedule["next"]
             model.schedules[name] = new
+            model.completed_schedules.pop(name, None)
         return [SCHEDULE_SET, model.last_schedule]
     if schedule is None:
         return [NOT_FOUND]
@@ -64,6 +77,7 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
             _move_to_end(model, name)
         return [PAUSED]
     user, size = access.find_session_user(model, key), len(schedule["plan"][1][3])
+    previous = schedule["job"]
     if model.level >= capacity.LEVEL:
         if refusal := _put(model, schedule, user):
             return refusal if refusal == [access.OVER_QUOTA] else [TUBE_FULL]
@@ -73,7 +87,15 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
         return [TUBE_FULL]
     else:
         access.jobs_created(model, user, 1, size)
-    return [INSERTED_MANY, schedule["job"], 1, False]
+    id = schedule["job"]
+    if model.level >= _UPDATE_LEVEL and schedule["plan"][7] and _is_running(model, previous):
+        schedule["job"] = previous
+    return [INSERTED_MANY, id, 1, False]
+
+
+def _is_same(plan: list[Any], other: list[Any]) -> bool:
+    first, second = ([*one[:10], sorted(one[10]), *one[11:]] for one in (plan, other))
+    return first == second
 
 
 def _admit_plan(model: Model, key: tuple[int, int], plan: list[Any], old: Any) -> access.Refusal:
@@ -115,19 +137,35 @@ def tick(
             schedule["next"] = next_ms
             _move_to_end(model, name)
         return
+    is_one_time = model.level >= _UPDATE_LEVEL and schedule["plan"][_AT]
     if due_ms:
+        overlaps = schedule["plan"][7] and _is_running(model, schedule["job"])
+        is_put = should_put and not overlaps
+        if is_put and (refusal := _put(model, schedule, _find_owner(model, schedule))):
+            if is_one_time:
+                if refusal == [capacity.JOB_TOO_BIG]:
+                    schedule |= {"paused": True, "next": 0}
+                    _move_to_end(model, name)
+                return
+            is_put = False
         if should_put or model.level < _CORRECTIONS_LEVEL:
             schedule["last"] = due_ms
-        overlaps = schedule["plan"][7] and _is_running(model, schedule["job"])
-        is_put = (
-            should_put and not overlaps and not _put(model, schedule, _find_owner(model, schedule))
-        )
         schedule["put" if is_put else "skipped"] += 1
     schedule["next"] = next_ms
     if next_ms:
         _move_to_end(model, name)
     else:
         del model.schedules[name]
+        if is_one_time:
+            _complete(model, name, schedule)
+
+
+def _complete(model: Model, name: str, schedule: dict[str, Any]) -> None:
+    completed = model.completed_schedules
+    completed[name] = schedule
+    if len(completed) > _MAX_SCHEDULES:
+        owners = [row["owner"] for row in completed.values()]
+        del completed[list(completed)[owners.index(max(owners, key=owners.count))]]
 
 
 def _is_running(model: Model, id: int) -> bool:

@@ -1,0 +1,54 @@
+"""Mutants for changes of schedules, one-time schedules and the idle periods of a restored state."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.jobs.containers.schedule_table import Schedules
+from raftd.jobs.handlers import idle_periods, schedules
+from raftd.lab.sim.mutants.focus import Focus
+from raftd.lab.sim.mutants.registry import mutant
+from raftd.schema.commands import Tick
+from raftd.schema.operations import Plan
+
+_SCHEDULING = Focus({"session schedule": 150, "session put": 40})
+_FULL_TUBE = _SCHEDULING._replace(policy="max_jobs")
+
+
+@mutant("unchanged schedule replaced", Schedules, "find_unchanged", focus=_SCHEDULING)
+def _unchanged_schedule_replaced(original: Any) -> Any:
+    return lambda table, name, plan, version: 0
+
+
+@mutant("changed schedule starts over", Schedules, "set", focus=_SCHEDULING)
+def _changed_schedule_starts_over(original: Any) -> Any:
+    return lambda table, name, plan, version, _: original(table, name, plan, version, False)
+
+
+@mutant("completed schedule forgotten", Schedules, "complete", focus=_SCHEDULING)
+def _completed_schedule_forgotten(original: Any) -> Any:
+    return lambda table, schedule, owner: None
+
+
+@mutant("one-time schedule removed if its tube is full", schedules, "tick", focus=_FULL_TUBE)
+def _one_time_schedule_removed(original: Any) -> Any:
+    def tick(machine: Any, command: Tick) -> None:
+        original(machine, command)
+        if command.puts and not command.next_ms:
+            original(machine, Tick(command.name, command.version, command.due_ms, 0, False))
+
+    return tick
+
+
+@mutant("manual run hides the unfinished job", schedules, "_would_overlap", focus=_SCHEDULING)
+def _manual_run_hides_the_job(original: Any) -> Any:
+    def would_overlap(queue: Any, plan: Plan, id: int) -> bool:
+        is_last = any(schedule.last_job == id for schedule in queue.schedules.by_name.values())
+        return is_last and original(queue, plan, id)
+
+    return would_overlap
+
+
+@mutant("idle periods include the restore", idle_periods, "suspend", detected_by_simulator=False)
+def _idle_periods_include_the_restore(original: Any) -> Any:
+    return lambda queue: None
