@@ -102,6 +102,9 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield from _dump_access(queue, sessions, max_named_items)
     for schedule in schedules.by_name.values():  # one piece each: bodies can be large
         yield p.SchedulesPiece(schedules.last_version, [msgspec.structs.astuple(schedule)])
+    yield from map(
+        p.CompletedSchedulesPiece, _batches(schedules.completed.items(), max_named_items)
+    )
     if queue.directories:
         yield p.DirectoriesPiece(sorted(queue.directories.items()))
     yield from map(p.TopicsPiece, _batches(queue.declarations, max_named_items))
