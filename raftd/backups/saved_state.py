@@ -15,8 +15,8 @@ from raftd.common.reporting import describe_jobs
 from raftd.jobs import reservations
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import StoredBody
-from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import removal
+from raftd.jobs.tracking.departures import Departure
 from raftd.limits import LIMITS
 from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.storage.bodies import BodyFile, BodyFileWriter, body_path
@@ -91,7 +91,7 @@ class SavedState(ABC):
         for id in sorted(ids):
             if (job := machine.jobs.get(id)) is not None:
                 reservations.dequeue(machine, job)
-                removal.discard(machine, job, JobEventKind.DROPPED)
+                removal.discard(machine, job, Departure.DAMAGED)
                 machine.drop_if_unused(job.tube)
         self.missing_ids = ids
         warn(f"{problem}: these jobs are left out")

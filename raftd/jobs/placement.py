@@ -109,14 +109,17 @@ def add(queue: Queue, job: Job) -> None:
 
 
 def remove(
-    queue: Queue, job: Job, outcome: JobOutcome | None, owner: str = "", is_retained: bool = False
+    queue: Queue, job: Job, departure: Departure, owner: str = "", is_retained: bool = False
 ) -> None:
     """Remove a dequeued job. The caller must call `drop_if_unused` on its tube.
 
-    A dead job keeps the outcome "dead". A job that is being replaced has no outcome. `owner` is the
-    user who has finished the job, and `is_retained` indicates whether its result was stored.
+    A dead job keeps the outcome "dead". `owner` is the user who has finished the job or stored the
+    value, and `is_retained` indicates whether the job's result was stored.
     """
     id, tube, tracking, workflows = job.id, job.tube, queue.tracking, queue.workflows
+    outcome = departure.outcome
+    if queue.level >= DEPARTURES_LEVEL:
+        tracking.departures[departure] += 1
     if tube.groups is not None:
         groups.job_removed(queue, job)
     if outcome and (
@@ -146,6 +149,14 @@ def remove(
     queue.bodies.total_bytes -= size_bytes
     if size_bytes >= MIN_STORED_BODY_BYTES:
         queue.bodies.remove(job)
+
+
+def exchange(queue: Queue, job: Job, value: Value) -> None:
+    """Store a dequeued job as `value`. It keeps its id and body, so no departure is counted."""
+    count = queue.tracking.departures[Departure.REPLACED]
+    remove(queue, job, Departure.REPLACED)
+    queue.tracking.departures[Departure.REPLACED] = count
+    add(queue, value)
 
 
 # -- new jobs -----------------------------------------------------------------------------------

@@ -164,6 +164,8 @@ class NodeCollector(Collector):
         ended = {how: getattr(machine.policies, how) for how in ("died", "expired", "dropped")}
         text = "Jobs that a tube policy has declared dead, expired or dropped."
         yield _counter("raftd_jobs_ended_by_policy", text, ended, "how")
+        text = "Jobs that have left the queue, by departure (`raftd docs rules departures`)."
+        yield _counter("raftd_job_departures", text, machine.tracking.departures, "how")
         occurrences = {
             how: sum(getattr(schedule, how) for schedule in machine.schedules.by_name.values())
             for how in ("put", "skipped")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 from raftd.common.passwords import hash_token
+from raftd.jobs.tracking.departures import Departure
 from raftd.schema import users as g
 from tests.server.harness import Listeners, change_access, make_users
 from tests.web.harness import Listener, create_listener, scrape
@@ -45,6 +46,13 @@ def test_figures_are_in_the_list_the_series_and_the_metrics():
     assert get(listener, "/v1/series")["failed"] == [0.2]
     assert scrape(listener.node, "tube_failed_ratio") == {"t": 0.25, "healthy": 0}
     assert 0.19 < scrape(listener.node, "tube_run_seconds")["t 0.95"] < 0.25
+
+
+def test_metrics_count_each_departure():
+    _, listener = create_listener()
+    attempt(listener, "finish")
+    counts = dict.fromkeys(Departure, 0) | {"completed": 1}
+    assert scrape(listener.node, "job_departures_total") == counts
 
 
 def test_retrying_and_ended_jobs_are_listed():

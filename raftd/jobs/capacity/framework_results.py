@@ -14,6 +14,8 @@ from raftd.jobs.model.job import NO_ACTIVITY, Job, JobState, SessionKey, Value, 
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import removal
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking.departures import Departure
+from raftd.schema.levels import DEPARTURES_LEVEL
 from raftd.schema.operations import Put
 from raftd.schema.policy import NO_POLICY
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, VALUE_DELAY_S, is_needed_by_chord
@@ -49,7 +51,10 @@ def store(queue: Queue, session: SessionKey, put: Put, key: bytes, owner: str | 
     tube, old = queue.tube(put.tube), queue.values.find(put.tube, key)
     if old is not None:
         reservations.dequeue(queue, old)
-        placement.remove(queue, old, None)
+        departure = Departure.REPLACED
+        if owner is not None and queue.level >= DEPARTURES_LEVEL:
+            departure = Departure.VALUE_OVERWRITTEN
+        placement.remove(queue, old, departure, old.owner or "")
     if old is not None and owner is None:
         id, created_ms = old.id, old.created_ms
     else:
@@ -62,40 +67,44 @@ def store(queue: Queue, session: SessionKey, put: Put, key: bytes, owner: str | 
         tube.total_jobs += 1
     lifetimes_ms = (put.ttl_ms, (tube.policy or NO_POLICY).ttl_ms, _MAX_LIFETIME_MS)
     job = placement.to_job(id, tube, put.jobs[0], put.jobs[0].body, created_ms)
-    value = _add(queue, job, queue.now_ms + min(filter(None, lifetimes_ms)), key, owner)
+    value = _to_value(job, queue.now_ms + min(filter(None, lifetimes_ms)), key, owner)
+    placement.add(queue, value)
+    _enqueue(queue, value)
     queue.on_job_event(JobEventKind.PUT if old is None else JobEventKind.REPLACED, value, session)
     return id
 
 
 def convert(queue: Queue, job: Job, expires_ms: int, key: bytes, owner: str | None) -> None:
     """Replace a delayed job with a value that has the same id and body."""
+    value = _to_value(job, expires_ms, key, owner)
     reservations.dequeue(queue, job)
-    placement.remove(queue, job, None)
-    _add(queue, job, expires_ms, key, owner)
+    placement.exchange(queue, job, value)
+    _enqueue(queue, value)
 
 
-def _add(queue: Queue, job: Job, expires_ms: int, key: bytes, owner: str | None) -> Value:
+def _to_value(job: Job, expires_ms: int, key: bytes, owner: str | None) -> Value:
     pri, ttr_ms = share_number(job.pri), share_number(job.ttr_ms)
     fields = (pri, job.id, job.tube, ttr_ms, job.body, job.created_ms, NO_ACTIVITY)
-    value = Value(*fields, JobState.DELAYED, expires_ms, key=key, owner=owner)
-    expiry = (expires_ms, value.id)
-    placement.add(queue, value)
+    return Value(*fields, JobState.DELAYED, expires_ms, key=key, owner=owner)
+
+
+def _enqueue(queue: Queue, value: Value) -> None:
+    expiry = (value.expires_ms, value.id)
     value.tube.delayed.add(expiry)
     queue.counts.delayed += 1
     queue.values.add(value, expiry)
-    return value
 
 
 def expire(queue: Queue, value: Job) -> None:
     queue.policies.expired += 1
-    _discard(queue, value, JobEventKind.EXPIRED)
+    _discard(queue, value, Departure.VALUE_EXPIRED)
 
 
 def evict(queue: Queue, value: Value) -> None:
     """Remove a value early, and record that, so that its readers need not wait for it."""
     name = value.tube.name
     queue.tracking.endings.add(_to_ending_id(name, value.key), name, "evicted", value.owner or "")
-    _discard(queue, value, JobEventKind.DROPPED)
+    _discard(queue, value, Departure.VALUE_EVICTED)
 
 
 def was_evicted(queue: Queue, tube: str, key: str) -> bool:
@@ -108,9 +117,9 @@ def _to_ending_id(tube: str, key: bytes) -> int:
     return ~(int.from_bytes(digest) >> 1)
 
 
-def _discard(queue: Queue, value: Job, event: JobEventKind) -> None:
+def _discard(queue: Queue, value: Job, departure: Departure) -> None:
     reservations.dequeue(queue, value)
-    removal.discard(queue, value, event)
+    removal.discard(queue, value, departure)
     queue.drop_if_unused(value.tube)
 
 

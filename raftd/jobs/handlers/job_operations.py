@@ -17,6 +17,7 @@ from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import records, removal, retries
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
+from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.workflows import parents_and_replacements
 from raftd.limits import MAX_KICKED_JOBS
 from raftd.schema import operations as o
@@ -24,7 +25,7 @@ from raftd.schema import replies as r
 from raftd.schema.levels import BACKOFF_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.users import Right
 
-_DELETED = JobEventKind.DELETED  # avoids a slow enum lookup
+_DELETED, _COMPLETED = JobEventKind.DELETED, Departure.COMPLETED  # avoids slow enum lookups
 
 # -- reserved jobs ------------------------------------------------------------------------------
 
@@ -55,7 +56,7 @@ def delete(
 ) -> r.Deleted | Refusal:
     """Delete a job. Deleting an unreserved job requires manage permission on its tube."""
     job = permissions.find_reserved_job(queue, session, id, token)
-    outcome: r.JobOutcome = "done"
+    departure = _COMPLETED
     is_current, owner, is_retained = queue.level >= VERSION_0_4_LEVEL, "", False
     if isinstance(job, Job):
         if is_current and queue.access.is_enabled:
@@ -73,9 +74,9 @@ def delete(
             return job
         reservations.dequeue(queue, job)
         job.state = JobState.READY  # otherwise the job listener would count the job as completed
-        outcome = "removed"
+        departure = Departure.DELETED
     tube = job.tube
-    placement.remove(queue, job, outcome, owner, is_retained)
+    placement.remove(queue, job, departure, owner, is_retained)
     tube.cmd_delete += 1
     queue.on_job_event(_DELETED, job, session.key)
     if tube.waiters:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from raftd.jobs import reservations
 from raftd.jobs.auth import audit, permissions
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession, ClientSession
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import policy_changes, removal, tube_expiry
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking.departures import Departure
 from raftd.limits import MAX_SESSION_TUBES
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -119,7 +119,7 @@ def lease_timed_out(queue: Queue, tube: Tube) -> None:
         job = queue.jobs[first[1]]
         reservations.dequeue(queue, job)
         queue.policies.expired += 1
-        removal.discard(queue, job, JobEventKind.EXPIRED)
+        removal.discard(queue, job, Departure.TUBE_EXPIRED)
         return
     _remove_declaration(queue, tube)
     if tube.policy is not None:

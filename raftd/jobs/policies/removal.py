@@ -6,20 +6,13 @@ from raftd.jobs import placement, reservations
 from raftd.jobs.model.job import Job, JobState, SessionKey
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.state import Queue
-from raftd.schema import replies as r
-
-_OUTCOMES: dict[JobEventKind, r.JobOutcome] = {
-    JobEventKind.EXPIRED: "expired",
-    JobEventKind.DROPPED: "removed",
-    JobEventKind.SUPERSEDED: "removed",
-    JobEventKind.CANCELLED: "cancelled",
-}
+from raftd.jobs.tracking.departures import Departure
 
 
-def discard(queue: Queue, job: Job, event: JobEventKind) -> None:
-    """Remove a dequeued job that has expired, or was evicted, superseded or cancelled."""
-    placement.remove(queue, job, _OUTCOMES[event])
-    report_event(queue, job, event, None)
+def discard(queue: Queue, job: Job, departure: Departure) -> None:
+    """Remove a dequeued job that no session has deleted or replaced, and report its event."""
+    placement.remove(queue, job, departure)
+    report_event(queue, job, departure.event, None)
 
 
 def remove_if_cancelled(
@@ -36,7 +29,7 @@ def remove_if_cancelled(
 def discard_cancelled(queue: Queue, job: Job) -> None:
     """Remove a cancelled job that is neither queued nor reserved."""
     tube = job.tube
-    discard(queue, job, JobEventKind.CANCELLED)
+    discard(queue, job, Departure.CANCELLED)
     reservations.reservation_ended(queue, tube)
     queue.drop_if_unused(tube)
 

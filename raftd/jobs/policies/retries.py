@@ -88,7 +88,7 @@ def requeue(
         job_expiry.expire(queue, job)
     elif queue.workflows.replacements and parents_and_replacements.is_superseded(queue, job):
         removal.report_event(queue, job, event, session)
-        removal.discard(queue, job, JobEventKind.SUPERSEDED)
+        removal.discard(queue, job, Departure.SUPERSEDED)
         reservations.reservation_ended(queue, job.tube)
     else:
         placement.enqueue(queue, job, delay_ms, event, session)

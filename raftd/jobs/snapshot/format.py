@@ -17,6 +17,7 @@ from raftd.jobs.model.group_data import GroupRules
 from raftd.jobs.model.job import JobState, StoredBody
 from raftd.jobs.model.tube import Lease
 from raftd.jobs.policies.retained_results import FinishedJob
+from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.tracking.job_details import AttemptState, JobDetails
 from raftd.jobs.tracking.outcomes import Ending
 from raftd.schema.commands import LowMemory, Settings
@@ -32,7 +33,7 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 56 are used; the next is 57. `dump` yields a piece after the pieces it refers to, and
+    Tags up to 60 are used; the next is 61. `dump` yields a piece after the pieces it refers to, and
     `EndPiece` last.
     """
 
@@ -531,6 +532,14 @@ class TubeBasesPiece(Piece, frozen=True, tag=57):
     rows: list[tuple[str, tuple[int, int]]]
 
 
+class DeparturesPiece(Piece, frozen=True, tag=60):
+    """The number of jobs that have left the queue: (departure, count), without counts of 0."""
+
+    since = 10
+
+    rows: list[tuple[Departure, int]]
+
+
 #: The pieces whose `rows` are the items of a side table. `table` is the table's path in the queue.
 #: `dump` and `Loader` need no code for them, unless the rows have timers or indexes to restore.
 SideTablePiece = (
@@ -544,7 +553,7 @@ SideTablePiece = (
 CapacityPiece = SpacePiece | ValuesPiece | OwnedEndingsPiece | ScheduleOwnersPiece | TubeBasesPiece
 GroupPiece = GroupsPiece | OutdatedGroupsPiece | MembersPiece
 DependencyPiece = ParentPiece | ReplacementsPiece
-TrackingPiece = CancelledPiece | EndingsPiece
+TrackingPiece = CancelledPiece | EndingsPiece | DeparturesPiece
 #: Pieces that hold session state.
 SessionStatePiece = (
     SessionPiece

@@ -161,7 +161,7 @@ class Loader:
                     machine.keys.add(key, used)
             case p.LowMemoryPiece():
                 machine.low_memory = piece.low_memory
-            case p.CancelledPiece() | p.EndingsPiece():
+            case p.CancelledPiece() | p.EndingsPiece() | p.DeparturesPiece():
                 self._load_tracking(piece)
             case p.GroupsPiece() | p.OutdatedGroupsPiece() | p.MembersPiece():
                 self._load_groups(piece)
@@ -275,6 +275,8 @@ class Loader:
         match piece:
             case p.CancelledPiece():
                 tracking.cancelled.update(piece.ids)
+            case p.DeparturesPiece():
+                tracking.departures.update(piece.rows)
             case p.EndingsPiece():
                 for id, tube in piece.rows:
                     if self._machine.level >= VERSION_0_4_LEVEL:

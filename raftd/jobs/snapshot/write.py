@@ -109,6 +109,8 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
         yield p.LowMemoryPiece(queue.low_memory)
     if queue.level >= VERSION_0_4_LEVEL:
         yield from _dump_capacity(queue, max_named_items)
+    if departures := sorted(row for row in queue.tracking.departures.items() if row[1]):
+        yield p.DeparturesPiece(departures)
     yield p.EndPiece()
 
 

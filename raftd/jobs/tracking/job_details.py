@@ -7,6 +7,7 @@ from msgspec import Struct
 from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.side_tables import OptionTable, SideTable, SideTables
 from raftd.jobs.containers.text_size import header_bytes, text_bytes
+from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.tracking.outcomes import Endings
 from raftd.schema.operations import Headers, Put
 
@@ -88,6 +89,8 @@ class Tracking:
         #: Ids of the reserved jobs that have been cancelled.
         self.cancelled: set[int] = set()
         self.endings = Endings()
+        #: The number of jobs that have left the queue since feature level 10.
+        self.departures = dict.fromkeys(Departure, 0)
 
     def find_details(self, id: int) -> JobDetails:
         return self.details.get(id) or NO_DETAILS

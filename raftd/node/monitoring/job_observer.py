@@ -17,6 +17,7 @@ from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import NO_NODE, Wait
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import MeasurementListener
+from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.tracking.error_kinds import find_last_error
 from raftd.limits import MAX_FAILED_ATTEMPT_LENGTH
 from raftd.node.monitoring.ended_jobs import (
@@ -47,12 +48,14 @@ _Record = TypeVar("_Record")
 _FAILURES = frozenset(
     {JobEventKind.FAILED, JobEventKind.BURIED, JobEventKind.TIMED_OUT, JobEventKind.REQUEUED}
 )
-_REMOVALS: dict[JobEventKind, Outcome] = {
-    JobEventKind.DELETED: "removed",
-    JobEventKind.DROPPED: "removed",
-    JobEventKind.SUPERSEDED: "removed",
-    JobEventKind.EXPIRED: "expired",
-    JobEventKind.CANCELLED: "cancelled",
+#: The outcome of each event that removes a job. `job_done` handles completed jobs, and a replaced
+#: job lives on in its replacement.
+_REMOVALS = {
+    departure.event: departure.outcome
+    for departure in Departure
+    if departure.outcome
+    and departure is not Departure.COMPLETED
+    and departure.event is not JobEventKind.REPLACED
 }
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from zlib import crc32
 
@@ -26,6 +27,7 @@ from raftd.lab.sim.checks.steps import check_step
 from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.model.capacity import count_error_bytes
+from raftd.lab.sim.model.queue import Model
 from raftd.raft.messages import (
     Configuration,
     Snapshot,
@@ -41,6 +43,7 @@ from raftd.schema.commands import (
     SessionRequest,
     decode_payload,
 )
+from raftd.schema.levels import DEPARTURES_LEVEL
 from raftd.storage.bodies import BodyFile
 from raftd.storage.snapshots import SnapshotReader
 
@@ -241,6 +244,7 @@ def compare_states(run: RunRecord) -> None:
         )
         _check_memory_counts(machine, process.node_id)
         if machine.applied_index == run.committed.last_index:
+            _check_departures(run.model, machine, process.node_id)
             model = model or describe_model(run.model)
             _compare_with_model(run, machine, model, process.node_id)
     _compare_job_events(
@@ -293,6 +297,21 @@ def _check_memory_counts(machine: StateMachine, node: int) -> None:
     }
     for name, (total, recount) in totals.items():
         require(total == recount, "I42", f"node {node} counts {total} for {name}, not {recount}")
+
+
+def _check_departures(model: Model, machine: StateMachine, node: int) -> None:
+    """Check that each job is in the queue, or has been counted and has an outcome (I62)."""
+    counts, present = Counter(machine.tracking.departures), len(machine.jobs)
+    require(
+        machine.level < DEPARTURES_LEVEL or model.added == present + counts.total(),
+        "I62",
+        f"of {model.added} jobs, node {node} has {present} and counts {counts.total()} departures",
+    )
+    expected = Counter(departure for _, departure in model.departures)
+    require(counts == expected, "I62", f"node {node} counts {+counts}, not {expected}")
+    for id, departure in model.departures:
+        if id not in machine.jobs and machine.tracking.endings.find(id) is None:
+            raise Violation(f"I62: job {id} ({departure}) has no outcome on node {node}")
 
 
 def _compare_job_events(run: RunRecord) -> None:

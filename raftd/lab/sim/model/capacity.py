@@ -304,7 +304,7 @@ def _remove_outdated(model: Model) -> None:
     for job in find_values(model):
         if job["deadline"] <= model.now_ms:
             model.ended["expired"] += 1
-            model.remove(job, "expired")
+            model.remove(job, "value-expired")
             model.drop_unused_tubes()
     for id, row in list(model.finished.items()):
         if row[6] and row[6] not in model.jobs.keys() & model.parents:
@@ -343,5 +343,5 @@ def _evict(model: Model, share: int) -> None:
         else:
             job = model.jobs[name]
             model.evicted_values.add((job["tube"], job["value"][0]))
-            model.remove(job, "removed")
+            model.remove(job, "value-evicted")
             model.drop_unused_tubes()

@@ -126,6 +126,6 @@ def timer_fired(model: Model, id: int) -> None:
             tracking.cancel(model, child)
     elif parent["open"]:
         model.ended["expired"] += 1
-        model.remove(model.jobs[id], "expired")
+        model.remove(model.jobs[id], "parent-expired")
     elif not _find_pending(model, id):
         _end_wait(model, model.jobs[id])

@@ -245,7 +245,7 @@ def _evict(model: Model, tube: str, to_remove: list[Job]) -> bool:
             dead_letter(model, job, "overflow")
         else:
             model.ended["dropped"] += 1
-            model.remove(job, "removed")
+            model.remove(job, "dropped")
     return True
 
 
@@ -391,7 +391,7 @@ def requeue(model: Model, job: Job, delay_ms: int) -> None:
     if job["expired"] and _find_ttl(model, job):
         _expire(model, job)
     elif dependencies.is_superseded(model, job):
-        model.remove(job, "removed")
+        model.remove(job, "superseded")
         if job["tube"] in model.policies:
             model.dispatch(job["tube"])
     else:

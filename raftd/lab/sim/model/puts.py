@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftd.lab.sim.model import capacity, dependencies, policies
+from raftd.lab.sim.model import capacity, dependencies, policies, tracking
 from raftd.lab.sim.model import users as access
 from raftd.lab.sim.model.capacity import VALUE_DELAY_MS, RequestCost
 from raftd.lab.sim.model.policies import TUBE_FULL
@@ -130,7 +130,8 @@ def _put_value(model: Model, key: Key, put: PutFields, cost: RequestCost) -> lis
     if refusal := capacity.admit(model, access.find_session_user(model, key), cost, is_started):
         return refusal
     if stored is not None:
-        model.forget(stored)
+        is_overwritten = not is_pinned and model.level >= tracking.DEPARTURES_LEVEL
+        model.remove(stored, "value-overwritten" if is_overwritten else "replaced")
     else:
         model.total += 1
         model.puts[put.tube] = model.puts.get(put.tube, 0) + 1
@@ -178,7 +179,7 @@ def _put_replacing(
         cost.growth = {}
         if refusal := admit_put(model, key, cost, put.is_follow_up):
             return refusal
-        model.forget(queued)
+        model.remove(queued, "replaced")
         job = model.new_job(queued["id"], put, pri, ttr_ms, body)
         job["created"] = queued["created"]
         model.place(job, put, delay_ms, dependencies.is_waiting(queued))

@@ -157,6 +157,10 @@ class Model:
         self.finished: dict[int, tuple[str, int, int, int, bytes, str, int]] = {}
         #: Tube and outcome of each job that has been removed.
         self.endings: dict[int, tuple[str, str]] = {}
+        #: Since feature level 10: the id and the departure of each job that has left the queue, and
+        #: the number of jobs that were present at that level or have been added since.
+        self.departures: list[tuple[int, str]] = []
+        self.added = 0
         #: Tube and key of each value that has been evicted.
         self.evicted_values: set[tuple[str, str]] = set()
         self.inherited: set[int] = set()  # the jobs that ended below feature level 9
@@ -411,6 +415,8 @@ class Model:
                 if self.level < capacity.LEVEL <= level:
                     capacity.convert_values(self)
                     self.inherited = set(self.endings)
+                if self.level < tracking.DEPARTURES_LEVEL <= level:
+                    self.added = len(self.jobs)
                 self.level = max(self.level, level)
             case [tag, node, directory_id] if tag == DIRECTORY:
                 self.directories.setdefault(node, directory_id)
@@ -876,6 +882,7 @@ class Model:
             **tracking.new_job(put.headers, put.time_limit_ms),
         }
         self.jobs[id] = job
+        self.added += 1
         groups.join(self, job)
         return job
 
@@ -1009,7 +1016,7 @@ class Model:
             return [NOT_FOUND]
         if job["state"] == "reserved":
             policies.job_finished(self, job, result)
-        self.remove(job, "done" if job["state"] == "reserved" else "removed")
+        self.remove(job, "completed" if job["state"] == "reserved" else "deleted")
         self.deletes[job["tube"]] = self.deletes.get(job["tube"], 0) + 1
         self._dispatch_after_release(job["tube"])
         return [DELETED]
@@ -1047,12 +1054,12 @@ class Model:
         }
         self._dispatch_after_release(job["tube"])
 
-    def remove(self, job: dict[str, Any], outcome: str) -> None:
-        tracking.job_removed(self, job, outcome)
-        dependencies.job_removed(self, job, outcome)
-        self.forget(job)
-
-    def forget(self, job: dict[str, Any]) -> None:
+    def remove(self, job: dict[str, Any], departure: str) -> None:
+        if self.level >= tracking.DEPARTURES_LEVEL:
+            self.departures.append((job["id"], departure))
+        if outcome := tracking.OUTCOMES[departure]:
+            tracking.job_removed(self, job, outcome)
+            dependencies.job_removed(self, job, outcome)
         del self.jobs[job["id"]]
         self.errors.pop(job["id"], None)
         groups.job_left(self, job)

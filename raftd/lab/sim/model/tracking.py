@@ -10,6 +10,16 @@ from typing import Any
 _REQUEST_REPLY, _SESSION_REQUEST, _STOP_NOTICE = 30, 22, 60
 #: Feature level from which failures, outcomes and the start of an attempt are recorded.
 LEVEL = 8
+DEPARTURES_LEVEL = 10
+#: The outcome of each way to leave the queue.
+OUTCOMES = {
+    "completed": "done",
+    "cancelled": "cancelled",
+    "replaced": None,
+    **dict.fromkeys(("expired", "tube-expired", "parent-expired", "value-expired"), "expired"),
+    **dict.fromkeys(("deleted", "dropped", "superseded"), "removed"),
+    **dict.fromkeys(("value-evicted", "value-overwritten"), "removed"),
+}
 _MAX_FAILURES = 5
 _MAX_FAILURE_LENGTH = 200
 _MAX_TRACEBACK = 4_096

@@ -49,7 +49,7 @@ def timed_out(model: Model, tube: str) -> None:
     model.spend(model.cost["eviction"])
     for state, order in (("ready", "pri"), ("delayed", "deadline"), ("buried", "buried")):
         if jobs := [(job[order], job["id"]) for job in model.in_state(state, tube)]:
-            model.remove(model.jobs[min(jobs)[1]], "expired")
+            model.remove(model.jobs[min(jobs)[1]], "tube-expired")
             model.ended["expired"] += 1
             lease["due"] = model.now_ms
             return

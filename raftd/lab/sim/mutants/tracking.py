@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftd.jobs import placement
 from raftd.jobs.capacity import framework_results
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.handlers import operation_table
@@ -13,6 +14,7 @@ from raftd.jobs.model.session import Wait
 from raftd.jobs.policies import records, removal
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts, search
+from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.tracking.job_details import DetailsTable
 from raftd.jobs.tracking.outcomes import Endings
 from raftd.lab.sim.mutants.focus import Focus
@@ -43,6 +45,21 @@ def _touch_restarts_the_time_limit(original: Any) -> Any:
 @mutant("time limit includes prefetching", Wait, "starts_next_job")
 def _time_limit_includes_prefetching(original: Any) -> Any:
     return property(lambda self: True)
+
+
+@mutant("expired job not counted", placement, "remove")
+def _expired_job_not_counted(original: Any) -> Any:
+    def remove(queue: Queue, job: Job, departure: Departure, *rest: Any) -> None:
+        count = queue.tracking.departures[Departure.EXPIRED]
+        original(queue, job, departure, *rest)
+        queue.tracking.departures[Departure.EXPIRED] = count
+
+    return remove
+
+
+@mutant("deleted job has no outcome", Departure.DELETED, "outcome")
+def _deleted_job_has_no_outcome(original: Any) -> Any:
+    return None
 
 
 @mutant("stop notice not sent", attempts, "notify_worker")
