@@ -24,13 +24,13 @@ from raftd.jobs.model.job_events import JobEventKind, RunSessions
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import records, unique_keys
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.tracking.outcomes import Ending
 from raftd.jobs.workflows import groups, parents_and_replacements
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema import commands as c
-from raftd.schema.levels import REPLAYS_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import DEPARTURES_LEVEL, REPLAYS_LEVEL, VERSION_0_3_LEVEL
 from raftd.schema.operations import NewJob, Put
-from raftd.schema.replies import JobOutcome
 
 #: Minimum time to run, as in beanstalkd.
 _MIN_TTR_MS = 1_000

@@ -14,11 +14,12 @@ from raftd.jobs.handlers import job_operations
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import overflow_and_dead_letters, records, unique_keys
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r
-from raftd.schema.levels import REPLAYS_LEVEL, UNIQUE_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import DEPARTURES_LEVEL, REPLAYS_LEVEL, UNIQUE_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.operations import Clear, Replay, Selection
 from raftd.schema.tube_purposes import is_chord_tube
 
@@ -123,7 +124,6 @@ def _process(
             break
         scanned += 1
         job = queue.jobs.get(id)
-        # Moving an earlier job in this step may have evicted this job from its tube.
         if job is None or not is_selected(job):
             continue
         if process(job):
@@ -160,15 +160,9 @@ def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) 
 
 
 def _move(queue: Queue, session: AnySession, job: Job, name: str) -> bool:
-    """Move `job` to the tube `name`. Return False if the tube is full or the job was evicted."""
+    """Move `job` to the tube `name`. Return False if it does not fit."""
     before, target = job.tube, queue.tubes.get(name)
-    if target is not None and not overflow_and_dead_letters.make_room(
-        queue, target, 1, len(job.body)
-    ):
-        return False
-    # Making room may have evicted this job, or unblocked and dispatched it.
-    is_gone = queue.jobs.get(job.id) is not job or job.tube is not before
-    if is_gone or job.state is JobState.RESERVED:
+    if target is not None and not _admit(queue, job, target):
         return False
     reservations.dequeue(queue, job)
     records.move_job(queue, job, queue.tube(name))
@@ -176,3 +170,15 @@ def _move(queue: Queue, session: AnySession, job: Job, name: str) -> bool:
     placement.make_ready(queue, job, JobEventKind.MOVED, session.key)
     queue.drop_if_unused(before)
     return True
+
+
+def _admit(queue: Queue, job: Job, target: Tube) -> bool:
+    """Return whether `job` can move to `target`. Below feature level 10, this can evict jobs."""
+    if queue.level >= DEPARTURES_LEVEL:
+        return overflow_and_dead_letters.has_room(target, 1, len(job.body))
+    before = job.tube
+    if not overflow_and_dead_letters.make_room(queue, target, 1, len(job.body)):
+        return False
+    # Making room may have evicted this job, or unblocked and dispatched it.
+    is_gone = queue.jobs.get(job.id) is not job or job.tube is not before
+    return not is_gone and job.state is not JobState.RESERVED

@@ -562,6 +562,9 @@ def _replay_job(model: Model, key: tuple[int, int], action: str, target: str, jo
         model.run_line_command(_KICK_JOB, key, job["id"])
     else:
         tube = job["tube"]
+        never_evicts = model.level >= tracking.DEPARTURES_LEVEL and target in model.policies
+        if never_evicts and not _fits(model, target, [], 1, len(job["body"])):
+            return False
         if not target or not make_room(model, target, 1, len(job["body"])):
             return False
         if job["id"] not in model.jobs or job["tube"] != tube or job["state"] == "reserved":

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.handlers import operation_table, schedules
+from raftd.jobs.handlers import operation_table, replay, schedules
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import (
@@ -24,7 +24,7 @@ from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.schema import commands as c
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL
 from raftd.schema.operations import Replay
 from raftd.schema.policy import Policy
 
@@ -234,6 +234,16 @@ def _id_limit_of_a_replay_ignored(original: Any) -> Any:
         return original(queue, session, msgspec.structs.replace(operation, which=which))
 
     return replace_transition(original, step, Replay)
+
+
+@mutant(
+    "replay evicts jobs",
+    replay,
+    "DEPARTURES_LEVEL",
+    focus=Focus({"session put": 80, "session replay": 80}, policy="max_bytes"),
+)
+def _replay_evicts_jobs(original: Any) -> Any:
+    return FEATURE_LEVEL + 1
 
 
 @mutant("moved dead letter still counted as dead", records, "clear_dead_state")
