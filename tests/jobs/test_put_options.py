@@ -28,12 +28,12 @@ def test_the_shorter_time_to_live_applies(policy, ttl_ms):
     assert ("mail" in queue.machine.tubes) == (policy is not None)
 
 
-def test_a_reserved_job_expires_when_it_is_requeued():
+def test_a_reserved_job_expires_when_it_is_released():
     queue = Policies()
     queue.request(o.Put("mail", [JOB], ttl_ms=500))
     queue.take()
     queue.later(500)
-    queue.fail(1)
+    queue.request(o.Release([(1, 0)]))
     queue.restarted()
     assert not queue.machine.jobs
     assert queue.machine.policies.expired == 1

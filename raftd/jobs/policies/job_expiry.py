@@ -14,7 +14,7 @@ from raftd.schema.policy import NO_POLICY
 def ttl_expired(queue: Queue, job: Job) -> None:
     """Expire `job` if it is ready or delayed.
 
-    A reserved job expires only when it is requeued. A buried job stays buried.
+    A reserved job expires only if it is released. A buried job stays buried.
     """
     record = queue.policies.policy_records[job.id]
     queue.timers.remove((record.expires_ms, Kind.EXPIRE, job.id))

@@ -9,7 +9,9 @@ from raftd.jobs.model.job import Job, SessionKey
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import job_expiry, overflow_and_dead_letters, records, removal
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.workflows import parents_and_replacements
+from raftd.schema.levels import DEPARTURES_LEVEL
 from raftd.schema.policy import THOUSANDTHS, DeadReason, Policy
 
 #: Maximum retry jitter, in thousandths of the delay. It spreads out the retries of jobs that failed
@@ -47,7 +49,11 @@ def job_failed(
 
     `delay_ms` is the delay that the worker requested; 0 selects the policy's backoff. `event` and
     `session` are passed to the job listener.
+
+    The job's time to live ends, so that only the limit on its attempts can end its retries (I27).
     """
+    if queue.level >= DEPARTURES_LEVEL:
+        records.cancel_expiry(queue, job)
     policy = job.tube.policy
     if policy is not None:
         attempts = records.failed_attempts(queue, job)

@@ -269,15 +269,15 @@ def test_an_expired_job_can_be_dead_lettered():
     assert queue.where(id) == ("dead", "ready")  # the dead letter tube has no time to live
 
 
-def test_a_reserved_job_expires_when_it_is_requeued():
+def test_a_reserved_job_expires_when_it_is_released():
     queue = Policies(mail=Policy(ttl_ms=10_000))
-    done, failed = queue.put(), queue.put()
+    done, released = queue.put(), queue.put()
     queue.take(count=2)
     queue.later(20_000)
     assert queue.where(done) == ("mail", "reserved")
     assert queue.request(operations.Delete([(done, 0)])) == r.UnchangedJobs([])
     queue.restarted()
-    queue.fail(failed)  # the time to live has ended
+    queue.request(operations.Release([(released, 0)]))  # the time to live has ended
     assert not queue.machine.jobs
 
 
@@ -399,7 +399,7 @@ def test_ended_reservations_free_the_concurrency_of_a_tube():
         second = queue.put()
         queue.do(c.Watch(5, "mail"), c.Reserve(5, None))
         queue.later(3_000 if how.ttl_ms else 0)
-        queue.fail(first)
+        queue.request((operations.Release if how.ttl_ms else operations.Fail)([(first, 0)]))
         assert [reply.id for session, reply in queue.answers if session == 5] == [second], how
 
 

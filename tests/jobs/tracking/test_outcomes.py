@@ -29,7 +29,7 @@ ENDS = {
     "last time to run expired": (Policy(1), "reserved", TTR_MS, "dead"),
     "last time limit exceeded": (Policy(1, time_limit_ms=5), "reserved", 5, "dead"),
     "time to live expired": (Policy(ttl_ms=5), "ready", 5, "expired"),
-    "expired while reserved": (Policy(ttl_ms=5), "reserved", TTR_MS, "expired"),
+    "failed after its time to live": (Policy(1, ttl_ms=5), "reserved", TTR_MS, "dead"),
     "expired as dead": (Policy(ttl_ms=5, on_expire="dead_letter", **DEAD), "ready", 5, "dead"),
     "tube expired": (Policy(expires_ms=1_000), "delayed", 1_000, "expired"),
 }

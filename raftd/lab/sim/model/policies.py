@@ -367,6 +367,8 @@ def delay(policy: dict[str, Any], job: int, attempts: int) -> int:
 
 def job_failed(model: Model, job: Job, delay_ms: int) -> None:
     job["state"] = "dequeued"
+    if model.level >= tracking.DEPARTURES_LEVEL:
+        job |= {"expires": 0, "expired": False}
     policy = model.policies.get(job["tube"])
     if policy is None:
         requeue(model, job, delay_ms)
