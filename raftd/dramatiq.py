@@ -23,7 +23,7 @@ from dramatiq.errors import (
     QueueJoinTimeout,
     QueueNotFound,
 )
-from dramatiq.middleware import TimeLimit
+from dramatiq.middleware import SkipMessage, TimeLimit
 from dramatiq.results import ResultBackend, ResultFailure, ResultMissing, Results, ResultTimeout
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 
@@ -108,12 +108,14 @@ class RaftdBroker(Broker):
         if signal == "worker_boot":
             self._worker_threads = min(arguments[0].worker_threads, MAX_PREFETCH)
         elif signal == "process_message" and isinstance(arguments[0], _Message):
-            set_attempt(arguments[0].attempt)
             arguments[0].start()
+            set_attempt(arguments[0].attempt)
         super().emit_before(signal, *arguments, **options)
 
     def emit_after(self, signal: str, *arguments: Any, **options: Any) -> None:
         if signal in ("process_message", "skip_message") and isinstance(arguments[0], _Message):
+            if arguments[0].has_expired:
+                return  # no middleware sees a message that expires in its tube either
             arguments[0].end(is_skipped=signal == "skip_message")
             self._actor_ended(arguments[0], options.get("exception"))
         super().emit_after(signal, *arguments, **options)
@@ -253,6 +255,7 @@ class _Message(MessageProxy):
         super().__init__(Message.decode(job.body))
         self.job = job
         self.error = ""
+        self.has_expired = False  # whether the time to live elapsed before the start
         self.attempt = _Attempt(self)
         self._traceback = ""
         self._retries = self.options.get("retries")  # before the middleware increments it
@@ -260,6 +263,9 @@ class _Message(MessageProxy):
         self._run_s: float | None = None  # None if the message was skipped
 
     def start(self) -> None:
+        if self.job.expired:
+            self.has_expired = True
+            raise SkipMessage("the time to live has elapsed")
         self._started_s = time.monotonic()
         self.job.start()
 
@@ -274,7 +280,9 @@ class _Message(MessageProxy):
     def finish(self, has_failed: bool) -> None:
         """Delete the job, unless the message has failed or could not publish another message."""
         self.attempt.can_repeat = False
-        if (error := self.attempt.error) is not None:
+        if self.has_expired:
+            self.job.release(wait=False)
+        elif (error := self.attempt.error) is not None:
             text = report_unpublished(self.job.id, error)
             text += f"; the actor raised {self.error}" if self.error else ""
             if is_temporary(error) and not has_failed:

@@ -16,4 +16,5 @@ Read the files in this order:
 7. `reports.py`: reports the outcome of each task to the cluster.
 8. `read_ahead.py`: reads the states of a group's members in batches.
 9. `mingle.py`: lets a starting worker ask the others for the revoked tasks.
+10. `expiry.py`: skips the prefetched tasks whose time to live has elapsed.
 """

@@ -17,6 +17,7 @@ from celery import signals, states
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from kombu.exceptions import EncodeError
 
+from raftd.celery.expiry import skip_if_expired
 from raftd.celery.reports import report_outcome, task_retried, task_revoked
 from raftd.client import Client, Job, RaftdError, StaleToken
 from raftd.client.brokers.early_acks import EarlyAckWarning
@@ -112,6 +113,8 @@ def _task_received(sender: Any, request: Any, **options: Any) -> None:
         report_outcome(request, held)
     if held and held.time_limit:
         request.on_accepted = partial(_task_accepted, ref(request), held)
+    if held and held._reservation.job.ttl_left_ms is not None:
+        skip_if_expired(request, sender.pool)
     if held and not request.task.acks_late:
         _early_ack_warning.check(channel.connection.raftd, held.tube)
 

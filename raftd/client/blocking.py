@@ -102,6 +102,11 @@ class Job(JobView):
         return self._reservation.cancelled
 
     @property
+    def expired(self) -> bool:
+        """Whether the time to live has elapsed. If the job has not started, release it."""
+        return self._client._has_expired(self._reservation)
+
+    @property
     def is_held(self) -> bool:
         """Whether the job is still reserved: neither finished nor lost."""
         return self._client._is_held(self._reservation)
@@ -496,7 +501,7 @@ class Client(ThreadDriver):
         `headers` are text that accompanies the job. An attempt fails after running for
         `time_limit` seconds, which defaults to the value in the tube's policy.
 
-        The job expires if it is still waiting after `ttl` seconds. Each tube in `copy_to` receives
+        The job expires if it has not started after `ttl` seconds. Each tube in `copy_to` receives
         a copy in the same atomic operation. With `only_existing`, tubes that do not exist are
         skipped, and NotFound is raised if none of them exists.
 
@@ -694,7 +699,8 @@ class Client(ThreadDriver):
         counts a failed attempt for that many jobs, but not for jobs that were only prefetched.
 
         The time limit of a job starts when the program receives it. If your program queues jobs
-        internally, pass `auto_start=False` and call the job's `start` method."""
+        internally, pass `auto_start=False` and call the job's `start` method. The program receives
+        no job whose time to live has elapsed; check `expired` before you start a queued job."""
         valid = job_calls.check_subscription(arguments.tubes(tubes), prefetch, concurrency)
         subscription = self._subscribe(valid.tubes, valid.credit, valid.concurrency)
         subscription.auto_start = auto_start

@@ -6,10 +6,11 @@ Tags 40 to 52 and 57 to 59 are reserved for `wire/client/`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
+from raftd.schema.levels import Since
 from raftd.schema.users import AccessProblem
 
 PolicyProblem = Literal["conflict", "circle", "too-many"]
@@ -173,7 +174,8 @@ class Job(msgspec.Struct, frozen=True, array_like=True, gc=False):
     `failures` is the number of failed attempts. `reserves` is the number of reservations, including
     the current one, or 0 if the node is too old to report it. `time_limit_ms` is 0 without a limit.
     `is_cancelled` can be set only if the delivery is repeated. `parent` is 0 unless the job is a
-    child, and `children` is None unless it is a parent.
+    child, and `children` is None unless it is a parent. `ttl_left_ms` is the rest of the job's time
+    to live, after which a client must release it instead of starting it.
     """
 
     id: int
@@ -190,6 +192,7 @@ class Job(msgspec.Struct, frozen=True, array_like=True, gc=False):
     group: str = ""
     parent: int = 0
     children: Children | None = None
+    ttl_left_ms: Annotated[int | None, Since(10)] = None
 
 
 class Jobs(_Reply, frozen=True, tag=23):

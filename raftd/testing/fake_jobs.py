@@ -87,6 +87,9 @@ class _RecordingClient:
     def _is_held(self, reservation: Reservation) -> bool:
         return self.operation is None and not reservation.lost
 
+    def _has_expired(self, reservation: Reservation) -> bool:
+        return False
+
     def _is_failure(self, error: BaseException) -> bool:
         return isinstance(error, Exception)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
@@ -115,3 +116,25 @@ def test_worker_warns_once_if_early_acknowledgements_defeat_a_policy(worker):
     worker.wait_for_text("worker.log", "set task_acks_late", 3)
     log = worker.read("worker.log")
     assert [log.count(f"tube {tube} ({tube})") for tube in policies] == [1, 1, 1, 0]
+
+
+@pytest.mark.parametrize(
+    ("pool", "acks_late"), [("prefork", False), ("threads", True), ("gevent", False)]
+)
+def test_prefetched_task_does_not_start_after_its_time_to_live(worker, pool, acks_late):
+    if pool == "gevent":
+        pytest.importorskip("gevent", reason="requires gevent: pip install gevent")
+    worker.start(f"--pool={pool}", task_acks_late=acks_late)
+    worker.send("first", True)
+    worker.wait_for_text("started", "first")
+    policy = {"ttl_s": 2, "on_expire": "dead_letter", "dead_letter": "late"}
+    worker.queue.set_policy("celery", policy)
+    worker.send("late")
+    worker.wait_for_text("worker.log", "received", 2)
+    time.sleep(policy["ttl_s"])
+    (worker.directory / "first").touch()
+    worker.send("next")
+    worker.wait_for_text("started", "next")
+    assert worker.read("started").split() == ["first", "next"]
+    assert worker.queue.reserve("late", timeout=WAIT_S)
+    assert "Traceback" not in worker.read("worker.log")

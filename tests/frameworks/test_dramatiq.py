@@ -294,3 +294,26 @@ def test_message_is_buried_if_its_result_ttl_is_invalid(broker, backend, worker,
     dramatiq.actor(lambda: 1, broker=broker, **options).send()
     broker.join("invalid-ttl", timeout=WAIT_MS)
     assert "invalid result_ttl" in raftd.peek_next("invalid-ttl", "buried").error
+
+
+def test_prefetched_message_does_not_start_after_its_time_to_live(broker, raftd):
+    started, may_return = [], threading.Event()
+
+    def work(name):
+        started.append(name)
+        may_return.wait(60)
+
+    actor = dramatiq.actor(work, broker=broker, queue_name="perishable")
+    worker = dramatiq.Worker(broker, worker_timeout=100, worker_threads=1)
+    worker.start()
+    try:
+        actor.send("first")
+        wait_for(lambda: started)
+        id = raftd.put("perishable", actor.message("late").encode(), ttl=0.3)
+        wait_for(worker.work_queue.qsize)
+        time.sleep(0.3)  # the time to live
+        may_return.set()
+        assert (raftd.wait(id, 10).outcome, started) == ("expired", ["first"])
+    finally:
+        may_return.set()
+        worker.stop()

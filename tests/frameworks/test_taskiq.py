@@ -299,3 +299,26 @@ def test_worker_warns_if_an_early_acknowledgement_defeats_a_limit(
 
     asyncio.run(run())
     assert ("(concurrency) does not apply" in caplog.text) == (ack_type == "when_received")
+
+
+def test_prefetched_task_does_not_start_after_its_time_to_live(node_url, raftd):
+    broker, started = RaftdBroker(node_url, tube="taskiq-perishable"), []
+    raftd.set_policy("taskiq-perishable", {"ttl_s": 0.5})
+
+    @broker.task
+    async def work(name):
+        started.append(name)
+
+    async def run():
+        messages, receiver = broker.listen(), Receiver(broker, max_async_tasks=1)
+        await work.kiq("late")
+        late = await anext(messages)
+        id = late.attempt._job.id
+        await asyncio.sleep(0.5)  # the time to live
+        await asyncio.wait([asyncio.create_task(receiver.callback(late))])
+        await work.kiq("next")
+        await asyncio.create_task(receiver.callback(await anext(messages)))
+        await broker.shutdown()
+        return id
+
+    assert (raftd.wait(asyncio.run(run()), 10).outcome, started) == ("expired", ["next"])

@@ -197,3 +197,13 @@ def test_django_worker_prefetches(queue, workers):
         finally:
             worker.terminate()
     assert (worker.returncode, queue.stats(workers.tube).reserved) == (0, 0)
+
+
+def test_prefetched_job_does_not_start_after_its_time_to_live(function, queue, workers):
+    workers.start(function, "--prefetch", "3")
+    wait_for(lambda: count_workers(queue, workers) == 1, 30, "the worker has subscribed")
+    slow = queue.put(workers.tube, "1.5")
+    late = queue.put(workers.tube, SHORT, ttl=0.5)
+    last = queue.put(workers.tube, SHORT)
+    assert [queue.wait(id, 30).outcome for id in (late, last)] == ["expired", "done"]
+    assert [id for id, _, _ in read_starts(workers)] == [slow, last]

@@ -23,11 +23,11 @@ class CancelNotices(ReservedJobs):
                 reservation.timed_out = True
                 self._reservation_lost(reservation)
             case "cancelled" if reservation.subscription and not reservation.is_delivered:
-                self._discard_cancelled(reservation)
+                self._discard(reservation)
             case "cancelled":
                 reservation.report_cancel()
 
-    def _discard_cancelled(self, reservation: Reservation) -> None:
-        """Release a cancelled job that the program has not received. The cluster removes it."""
+    def _discard(self, reservation: Reservation) -> None:
+        """Release a prefetched job that was cancelled or has expired. The cluster then ends it."""
         self._release([reservation.key])
         self._reservation_lost(reservation)

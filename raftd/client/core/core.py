@@ -105,6 +105,7 @@ class Core(Subscriptions):
             )
             self._send_progress(now_s)
             for subscription in self._subscriptions.values():
+                self._discard_expired(subscription, now_s)
                 if subscription.unsent_credit > 0:  # do not wait for further jobs to finish
                     self._send_credit(subscription)
         elif self._link.has_tried_all and not self._is_outage_reported and self._waits_for_jobs():

@@ -104,6 +104,11 @@ class Reservation(msgspec.Struct, eq=False):
     def schedule_touch(self, now_s: float) -> None:
         self.touch_s = now_s + self.job.ttr_ms / 1000 * _TOUCH_FRACTION
 
+    def has_expired(self, now_s: float) -> bool:
+        """Return whether the time to live has elapsed. The cluster's timer is then due as well."""
+        left_ms = self.job.ttl_left_ms
+        return left_ms is not None and now_s >= self.arrived_s + left_ms / 1000
+
     def start_time_limit(self, now_s: float) -> None:
         self.limit_s = now_s + self.job.time_limit_ms / 1000
 

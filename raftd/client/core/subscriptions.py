@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from random import Random
 
@@ -71,7 +72,7 @@ class Subscriptions(CancelNotices):
             subscription.unconfirmed_bytes += 4 * (len(name) + len(value))
         reservation = self._add_reservation(pushed.job, now_s, subscription)
         if reservation.cancelled:
-            self._discard_cancelled(reservation)
+            self._discard(reservation)
         else:
             subscription.ready.append(reservation)
         if subscription.unconfirmed_bytes >= _CONFIRM_BYTES:
@@ -88,6 +89,10 @@ class Subscriptions(CancelNotices):
             reservation = subscription.ready.popleft()
             if reservation.lost:
                 continue
+            if reservation.has_expired(now_s):
+                self._discard(reservation)
+                self._send(now_s)
+                continue
             reservation.is_delivered = True
             subscription.delivered += 1
             is_peak = subscription.delivered > subscription.concurrency
@@ -99,6 +104,15 @@ class Subscriptions(CancelNotices):
                 self.start(reservation, now_s)
             return reservation
         return None
+
+    def _discard_expired(self, subscription: Subscription, now_s: float) -> None:
+        """Release the expired jobs that are prefetched, even if the program remains busy."""
+        if expired := [held for held in subscription.ready if held.has_expired(now_s)]:
+            subscription.ready = deque(
+                held for held in subscription.ready if not held.has_expired(now_s)
+            )
+            for reservation in filter(self.is_held, expired):
+                self._discard(reservation)
 
     def _job_finished(self, reservation: Reservation) -> None:
         """Return one credit to a finished job's subscription.

@@ -216,6 +216,9 @@ class Driver(ABC):
         with self._lock:
             return self.core.is_held(reservation)
 
+    def _has_expired(self, reservation: Reservation) -> bool:
+        return reservation.has_expired(self._now_s)
+
     def _add_on_lost(self, reservation: Reservation, call: Callable[[], object]) -> None:
         with self._lock:
             is_lost = reservation.lost

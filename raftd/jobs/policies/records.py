@@ -13,7 +13,7 @@ from raftd.jobs.policies.retained_results import (
 )
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import groups
-from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import DEPARTURES_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.policy import NO_POLICY, DeadReason
 
 
@@ -46,6 +46,14 @@ def start_ttl(queue: Queue, job: Job, expires_ms: int = 0) -> None:
         record = queue.edit_policy_record(job)
         record.expires_ms = expires_ms or queue.now_ms + ttl_ms
         queue.timers.add((record.expires_ms, Kind.EXPIRE, job.id))
+
+
+def find_ttl_left_ms(queue: Queue, job: Job) -> int | None:
+    """Return the time within which a worker must start `job`, or None without a limit."""
+    expires_ms = queue.policy_record(job).expires_ms
+    if not expires_ms or queue.level < DEPARTURES_LEVEL or not find_ttl_ms(queue, job):
+        return None
+    return max(0, expires_ms - queue.now_ms)
 
 
 def cancel_expiry(queue: Queue, job: Job) -> None:

@@ -10,7 +10,7 @@ from raftd.jobs.containers.text_size import header_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.session import NO_NODE, ClientSession, Wait
-from raftd.jobs.policies import tube_expiry
+from raftd.jobs.policies import records, tube_expiry
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
 from raftd.limits import MAX_SESSION_TUBES
@@ -40,6 +40,7 @@ def describe_job(queue: Queue, job: Job) -> r.Job:
         workflows.find_group_name(job.id) if job.tube.groups is not None else "",
         workflows.parent_ids.get(job.id) or 0 if workflows.parent_ids.count else 0,
         workflows.describe_children(job.id) if workflows.parents.count else None,
+        records.find_ttl_left_ms(queue, job) if queue.policies.policy_records.count else None,
     )
 
 

@@ -80,3 +80,24 @@ def test_progress_is_sent_once_per_second_and_the_last_report_is_kept():
     for _ in range(8):
         peer.later(0.25)
     assert [report.fraction * 8 for report in peer.operations()] == [1, 5, 6]
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+def test_prefetched_job_does_not_start_after_its_time_to_live(is_connected):
+    peer = Subscriber(replace(job(1), ttl_left_ms=500), replace(job(2), ttl_left_ms=501))
+    if not is_connected:
+        peer.core.lost(peer.now_s, "reset")
+    peer.now_s += 0.5
+    assert peer.take().job.id == 2
+    requests = peer.sent() if is_connected else peer.attach(epoch=2, level=8)
+    assert o.Release([(1, 1)]) in [request.what for request in requests]
+
+
+def test_expired_job_is_released_while_the_program_is_busy():
+    peer = Subscriber(replace(job(1), ttl_left_ms=500), replace(job(2), ttl_left_ms=500))
+    running = peer.take()
+    peer.later(0.5)
+    release, flow = peer.operations()
+    assert (release, flow.credit) == (o.Release([(2, 2)]), 1)
+    assert peer.core.is_held(running)
+    assert not peer.subscription.ready

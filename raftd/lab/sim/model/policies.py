@@ -278,6 +278,12 @@ def start_ttl(model: Model, job: Job) -> None:
         job |= {"expires": model.now_ms + ttl, "has record": True}
 
 
+def find_ttl_left(model: Model, job: Job) -> int | None:
+    if model.level < tracking.DEPARTURES_LEVEL or not job["expires"] or not _find_ttl(model, job):
+        return None
+    return max(0, int(job["expires"] - model.now_ms))
+
+
 def job_kicked(model: Model, job: Job) -> None:
     if job["tube"] not in model.policies and not job["dead_reason"] and not job["ttl"]:
         return

@@ -315,6 +315,7 @@ def _describe_job(model: Model, job: dict[str, Any]) -> list[Any]:
         job["group"],
         job["parent"],
         dependencies.describe_children(model, job["id"]),
+        policies.find_ttl_left(model, job),
     ]
 
 

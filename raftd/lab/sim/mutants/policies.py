@@ -133,6 +133,16 @@ def _time_to_live_restarted_by_a_release(original: Any) -> Any:
     return requeue
 
 
+@mutant("time to live discards a job that has failed", retries, "DEPARTURES_LEVEL")
+def _time_to_live_discards_a_job_that_has_failed(original: Any) -> Any:
+    return FEATURE_LEVEL + 1
+
+
+@mutant("delivery omits the time to live", records, "find_ttl_left_ms")
+def _delivery_omits_the_time_to_live(original: Any) -> Any:
+    return lambda machine, job: None
+
+
 @mutant("time to live of a job ignored", records, "find_ttl_ms")
 def _time_to_live_of_a_job_ignored(original: Any) -> Any:
     return lambda machine, job: job.tube.policy.ttl_ms if job.tube.policy else 0
