@@ -7,10 +7,10 @@ from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.handlers import cancel_and_progress
 from raftd.jobs.model.job import Job
-from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import removal
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.workflows import parents_and_replacements
 from raftd.schema import replies as r
 from raftd.schema.levels import VERSION_0_4_LEVEL
@@ -57,7 +57,7 @@ def timer_fired(queue: Queue, id: int) -> None:
     elif parent.is_open:
         queue.policies.expired += 1
         reservations.dequeue(queue, job)
-        removal.discard(queue, job, JobEventKind.EXPIRED)
+        removal.discard(queue, job, Departure.PARENT_EXPIRED)
         queue.drop_if_unused(job.tube)
     elif not parent.pending:  # a child can have been added since the timer was set
         parents_and_replacements.end_wait(queue, job)

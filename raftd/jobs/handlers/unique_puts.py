@@ -14,6 +14,7 @@ from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import unique_keys
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking.departures import Departure
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
@@ -104,7 +105,7 @@ def _replace(
         return rejection
     is_waiting = old.is_waiting
     reservations.dequeue(queue, old)
-    placement.remove(queue, old, None)
+    placement.remove(queue, old, Departure.REPLACED)
     job = placement.to_job(old.id, tube, new, new.body, old.created_ms)
     rows = queue.side_tables.to_rows(put)
     placement.place(queue, job, JobEventKind.REPLACED, session.key, put, rows, is_waiting)

@@ -23,7 +23,7 @@ from raftd.limits import MAX_JOBS_PER_PUT, MAX_POLICIES, MAX_REPLAY_JOBS
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import POLICIES_LEVEL
+from raftd.schema.levels import POLICIES_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
 from tests.jobs.harness import Measured, Policies, put
 
@@ -269,15 +269,15 @@ def test_an_expired_job_can_be_dead_lettered():
     assert queue.where(id) == ("dead", "ready")  # the dead letter tube has no time to live
 
 
-def test_a_reserved_job_expires_when_it_is_requeued():
+def test_a_reserved_job_expires_when_it_is_released():
     queue = Policies(mail=Policy(ttl_ms=10_000))
-    done, failed = queue.put(), queue.put()
+    done, released = queue.put(), queue.put()
     queue.take(count=2)
     queue.later(20_000)
     assert queue.where(done) == ("mail", "reserved")
     assert queue.request(operations.Delete([(done, 0)])) == r.UnchangedJobs([])
     queue.restarted()
-    queue.fail(failed)  # the time to live has ended
+    queue.request(operations.Release([(released, 0)]))  # the time to live has ended
     assert not queue.machine.jobs
 
 
@@ -399,7 +399,7 @@ def test_ended_reservations_free_the_concurrency_of_a_tube():
         second = queue.put()
         queue.do(c.Watch(5, "mail"), c.Reserve(5, None))
         queue.later(3_000 if how.ttl_ms else 0)
-        queue.fail(first)
+        queue.request((operations.Release if how.ttl_ms else operations.Fail)([(first, 0)]))
         assert [reply.id for session, reply in queue.answers if session == 5] == [second], how
 
 
@@ -870,7 +870,7 @@ def test_the_time_of_burying_is_unknown_before_level_6():
     )  # the time of the put
 
 
-def test_making_room_can_remove_the_replayed_job():
+def test_making_room_can_remove_the_replayed_job_at_an_older_level():
     """This raised an exception on every node."""
     queue = Policies(
         mail=Policy(max_jobs=1, overflow="dead_letter_oldest", dead_letter="dead"),
@@ -878,6 +878,7 @@ def test_making_room_can_remove_the_replayed_job():
     )
     first, second = queue.put(), queue.put()
     assert (queue.where(first)[0], queue.where(second)[0]) == ("dead", "mail")
+    queue.machine.level = VERSION_0_4_LEVEL
     assert replayed(queue, up_to=first) == (0, 1)
     assert first not in queue.machine.jobs
     assert queue.where(second)[0] == "dead"

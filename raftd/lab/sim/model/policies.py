@@ -245,7 +245,7 @@ def _evict(model: Model, tube: str, to_remove: list[Job]) -> bool:
             dead_letter(model, job, "overflow")
         else:
             model.ended["dropped"] += 1
-            model.remove(job, "removed")
+            model.remove(job, "dropped")
     return True
 
 
@@ -276,6 +276,12 @@ def _find_ttl(model: Model, job: Job) -> int:
 def start_ttl(model: Model, job: Job) -> None:
     if ttl := _find_ttl(model, job):
         job |= {"expires": model.now_ms + ttl, "has record": True}
+
+
+def find_ttl_left(model: Model, job: Job) -> int | None:
+    if model.level < tracking.DEPARTURES_LEVEL or not job["expires"] or not _find_ttl(model, job):
+        return None
+    return max(0, int(job["expires"] - model.now_ms))
 
 
 def job_kicked(model: Model, job: Job) -> None:
@@ -367,6 +373,8 @@ def delay(policy: dict[str, Any], job: int, attempts: int) -> int:
 
 def job_failed(model: Model, job: Job, delay_ms: int) -> None:
     job["state"] = "dequeued"
+    if model.level >= tracking.DEPARTURES_LEVEL:
+        job |= {"expires": 0, "expired": False}
     policy = model.policies.get(job["tube"])
     if policy is None:
         requeue(model, job, delay_ms)
@@ -391,7 +399,7 @@ def requeue(model: Model, job: Job, delay_ms: int) -> None:
     if job["expired"] and _find_ttl(model, job):
         _expire(model, job)
     elif dependencies.is_superseded(model, job):
-        model.remove(job, "removed")
+        model.remove(job, "superseded")
         if job["tube"] in model.policies:
             model.dispatch(job["tube"])
     else:
@@ -562,6 +570,9 @@ def _replay_job(model: Model, key: tuple[int, int], action: str, target: str, jo
         model.run_line_command(_KICK_JOB, key, job["id"])
     else:
         tube = job["tube"]
+        never_evicts = model.level >= tracking.DEPARTURES_LEVEL and target in model.policies
+        if never_evicts and not _fits(model, target, [], 1, len(job["body"])):
+            return False
         if not target or not make_room(model, target, 1, len(job["body"])):
             return False
         if job["id"] not in model.jobs or job["tube"] != tube or job["state"] == "reserved":
