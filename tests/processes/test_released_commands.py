@@ -17,9 +17,9 @@ from tests.released.record_program import VARIANTS, find_recorded, run_program
 from tests.released.versions import RELEASED, extract_source
 
 #: The released levels that have Python clients. Only the oldest is tested by default, to save time.
-CLIENT_LEVELS = [6, *(pytest.param(level, marks=pytest.mark.load) for level in (7, 8))]
+CLIENT_LEVELS = [6, *(pytest.param(level, marks=pytest.mark.load) for level in (7, 8, 9))]
 #: The version number of each released level.
-VERSIONS = {1: "0.1.0", 6: "0.1.0", 7: "0.2.0", 8: "0.3.0"}
+VERSIONS = {1: "0.1.0", 6: "0.1.0", 7: "0.2.0", 8: "0.3.0", 9: "0.4.0"}
 
 
 def make_environment(source, url=""):

@@ -281,6 +281,16 @@ async def use_level_8(queue: Any) -> None:
     await get(job.delete())
 
 
+async def use_level_9(queue: Any) -> None:
+    await get(queue.put("observed", "fails"))
+    await get((await get(queue.reserve("observed"))).bury("no customer 17"))
+    figures = (await get(queue.figures("observed")))["observed"]
+    show("figures", [figures.added, figures.completed, figures.failed])
+    (kind,) = await get(queue.errors("observed"))
+    show("errors", [kind.title, kind.count])
+    show("find", [job.id for job in await get_all(queue.find("observed", error_kind=kind.id))])
+
+
 async def use_all(queue: Any) -> None:
     await use_jobs(queue)
     await use_policies(queue)
@@ -291,6 +301,8 @@ async def use_all(queue: Any) -> None:
         await use_level_7(queue)
     if int(sys.argv[2]) >= 8:
         await use_level_8(queue)
+    if int(sys.argv[2]) >= 9:
+        await use_level_9(queue)
     await get(queue.put("held", "until the client is closed"))
     show("reserve without a timeout", (await get(queue.reserve("held"))).id)
 

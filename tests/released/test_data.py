@@ -235,7 +235,9 @@ class Version:
             store = ResultStore(client, "tasks")
             assert {key: store.get(key) for key in STORED_VALUES} == STORED_VALUES
             expiring = client.peek(tube=VALUE_TUBE, unique="value small")
-            assert CENTURY_S / 2 < expiring.left <= CENTURY_S
+            # A value that is stored at level 9 expires after half a century at the latest.
+            lifetime_s = CENTURY_S if self.level < 9 else CENTURY_S / 2
+            assert lifetime_s / 2 < expiring.left <= lifetime_s
             assert client.peek_next("large").body == LARGE_BODY
         assert self.send("GET /v1/tubes/large/next")[1]["body"] == LARGE_BODY.decode()
 
@@ -301,6 +303,8 @@ def test_a_snapshot_is_loaded_with_all_data(version):
         (7, "encrypted"),
         (8, "backup"),
         (8, "encrypted"),
+        (9, "backup"),
+        (9, "encrypted"),
     ],
     indirect=["version"],
 )

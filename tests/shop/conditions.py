@@ -177,11 +177,7 @@ def _when_busy(shop, random, act):
 
 
 def revoked_right(shop, random):
-    """The workers may not work, and the storefront may not put, or may not read.
-
-    The last release keeps the jobs that a worker could not finish reserved, until it restarts.
-    """
-    needs_restart = shop.cluster.source != ROOT
+    """The workers may not work, and the storefront may not put, or may not read."""
     right, since_s = random.choice(["put", "read"]), time.time()
     pace_s = shop.pace_s
     shop.set_pace(min(pace_s, BUSY_PACE_S))
@@ -192,8 +188,6 @@ def revoked_right(shop, random):
     yield
     shop.cluster.run_command("grant", STOREFRONT, right, "*")
     shop.cluster.run_command("grant", "worker", "work", "*")
-    if needs_restart:
-        shop.terminate(*WORKERS)
     record("revoked", "workers", shop.directory, since_s=since_s)
 
 

@@ -4,9 +4,8 @@
 2. A step runs again only if it failed, its worker was killed or its reservation has ended, or if
    the step that publishes it has run again.
 3. The steps of an ordered order run in sequence, and a cancelled step does not run.
-4. Nothing is retried in a tight loop, and no log has a traceback. There are two exceptions. A
-   worker that may not work has no allowance at the limits, and the frameworks log its rejected
-   puts. A node of the last release can log `AlreadyCalled` when it shuts down.
+4. Nothing is retried in a tight loop, and no log has a traceback. There is one exception: a worker
+   that may not work has no allowance at the limits, and the frameworks log its rejected puts.
 """
 
 from __future__ import annotations
@@ -30,8 +29,6 @@ _FRAMES = r"Traceback \(most recent call last\):\n(?:  .*\n)+"
 _REJECTED_PUT = re.compile(
     rf"{_FRAMES}\S+TubeFull: .*may not work\n(?:\nThe above exception .*\n\n{_FRAMES}.*\n)*"
 )
-#: Nodes log a traceback in one line.
-_RELEASED_SHUTDOWN = re.compile(r"Traceback .*/released/raftd/.*\.AlreadyCalled: ")
 
 
 @dataclass
@@ -153,7 +150,6 @@ class Ledger:
 
 def check_log(name, text, was_revoked=False):
     """Yield the violations of the rules in the log of a node or program."""
-    text = _RELEASED_SHUTDOWN.sub("", text)
     if was_revoked:
         text = _REJECTED_PUT.sub("", text)
     if count := text.count("Traceback (most recent call last)"):

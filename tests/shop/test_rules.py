@@ -98,13 +98,6 @@ def test_only_a_revocation_excuses_the_traceback_of_a_rejected_put():
     assert list(check_log("log", other, was_revoked=True)) == ["traceback: log has 2"]
 
 
-def test_only_the_last_release_may_log_the_error_of_its_shutdown():
-    line = 'Traceback (most recent call last):\\n  File "{}/raftd/x.py"\\nerror.{}: cancelled\n'
-    assert list(check_log("log", line.format("/shop/released", "AlreadyCalled"))) == []
-    others = line.format("/shop/released", "Other") + line.format("/source", "AlreadyCalled")
-    assert list(check_log("log", others)) == ["traceback: log has 2"]
-
-
 def test_reader_waits_for_the_end_of_a_line(tmp_path):
     reader = RecordReader(tmp_path)
     record("killed", "w", tmp_path)
