@@ -80,13 +80,14 @@ def differences(old, new, excluded, path=""):
     """
     name = path.rpartition(".")[2]
     is_release = name == "version" and isinstance(old, str)  # not the version of a policy
+    is_figure = ".recent." in path  # each process observes its own
     if isinstance(old, dict) and isinstance(new, dict):
         for key, value in old.items():
             if key in new:
                 yield from differences(value, new[key], excluded, f"{path}.{key}")
             else:
                 yield f"{path}.{key} is missing"
-    elif name in excluded or name.startswith("cmd-") or is_release:
+    elif name in excluded or name.startswith("cmd-") or is_release or is_figure:
         return
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for place, pair in enumerate(zip(old, new, strict=True)):
