@@ -61,6 +61,10 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
     count = cost.jobs
     queue.charge_to_batch(count * queue.costs.job)
     if put.unique is not None:
+        if queue.level < VERSION_0_4_LEVEL and (
+            rejection := unique_puts.check_old_put(queue, session, cost)
+        ):
+            return rejection
         existing = unique_keys.find_unique_job(queue, put.tube, put.unique.key)
         if (
             existing is None

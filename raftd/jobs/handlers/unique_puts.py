@@ -20,27 +20,27 @@ from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.policy import NO_POLICY
 
 
+def check_old_put(queue: Queue, session: AnySession, cost: Cost) -> admission.Rejection | None:
+    """Check the size, space and quota of a put without charging it.
+
+    Below feature level 9, this precedes the search for the unique key, which frees an expired key.
+    """
+    payer = admission.find_payer(queue, session)
+    return admission.admit(queue, payer and payer.copy(), replace(cost, growth={}), False)
+
+
 def put_duplicate(
     queue: Queue, session: AnySession, put: o.Put, existing: Job, cost: Cost
 ) -> r.OperationReply:
     """Return the id of the job that has the put's unique key. Only an idempotency key is stored."""
     rejection: admission.Rejection | None = None
-    if queue.level < VERSION_0_4_LEVEL:
-        rejection = _check_old_put(queue, session, cost)
-    elif put.key:
+    if queue.level < VERSION_0_3_LEVEL:  # the quota counts a duplicate like any other put
+        rejection = admission.admit_put(queue, session, replace(cost, growth={}))
+    elif queue.level >= VERSION_0_4_LEVEL and put.key:
         rejection = admission.admit_put(
             queue, session, Cost(jobs=1, other_bytes=text_bytes(put.key))
         )
     return rejection or r.InsertedMany(existing.id, 1, True)
-
-
-def _check_old_put(queue: Queue, session: AnySession, cost: Cost) -> admission.Rejection | None:
-    """Check a put that creates no job. Below feature level 9, it is rejected like any other put."""
-    payer = admission.find_payer(queue, session)
-    cost.growth = {}
-    if payer is not None and queue.level >= VERSION_0_3_LEVEL:
-        payer = payer.copy()  # the put is free
-    return admission.admit(queue, payer, cost, is_started=False)
 
 
 def put_value(
@@ -96,8 +96,7 @@ def _replace(
     tube, new = old.tube, _limit_delay(put.jobs[0], unique, queue.now_ms - old.created_ms)
     growth_bytes = len(new.body) - len(old.body)
     if growth_bytes > 0 and 0 < (tube.policy or NO_POLICY).max_bytes < tube.bytes + growth_bytes:
-        is_old = queue.level < VERSION_0_4_LEVEL
-        return (is_old and _check_old_put(queue, session, cost)) or r.TubeFull()
+        return r.TubeFull()
     cost.remove_job(queue, old)
     cost.growth = {}
     if rejection := admission.admit_put(queue, session, cost, put.is_follow_up):
