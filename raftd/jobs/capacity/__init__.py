@@ -11,5 +11,6 @@ from replicated data alone, after each entry, so all nodes take the same decisio
 Read `sizes.py`, `allowances.py` and `memory_estimate.py`, then `request_costs.py` and
 `admission.py`. `kept_data.py` records the owner and age of kept data, `framework_results.py` stores
 the results of the frameworks, and `kept_data_eviction.py` ends each entry.
-`memory_and_disk_limits.py` tracks low memory and disk space.
+`memory_and_disk_limits.py` tracks low memory and disk space, and `key_sweep.py` completes the
+upgrade to level 10.
 """

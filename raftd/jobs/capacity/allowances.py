@@ -3,9 +3,12 @@ size limits of a tube."""
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from msgspec import Struct
 
 from raftd.jobs.model.tube import Tube
+from raftd.schema.levels import Since
 from raftd.schema.policy import NO_POLICY
 
 #: Memory is sufficient again below this percentage of the limit. The margin prevents flapping.
@@ -48,7 +51,8 @@ class Space(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     The allowances for started work begin at `memory_base_bytes` and `disk_base_bytes`. The first is
     the memory limit, unless the queue was already larger when the limit was set. The second is the
     size of the queue when disk space became low. `is_exhausted` means that started work has been
-    rejected, and the queue has not shrunk since.
+    rejected, and the queue has not shrunk since. `swept_id` is the last job that a running sweep
+    has visited (`key_sweep.py`).
     """
 
     since = 9
@@ -59,6 +63,7 @@ class Space(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     disk_base_bytes: int = 0
     disk_allowance_bytes: int = 0
     is_exhausted: bool = False
+    swept_id: Annotated[int | None, Since(10)] = None
 
     @property
     def max_stored_bytes(self) -> int:

@@ -9,7 +9,12 @@ from heapq import heapify, heappop, heappush
 from math import inf
 from typing import cast
 
-from raftd.jobs.capacity import framework_results, memory_and_disk_limits, memory_estimate
+from raftd.jobs.capacity import (
+    framework_results,
+    key_sweep,
+    memory_and_disk_limits,
+    memory_estimate,
+)
 from raftd.jobs.capacity.kept_data import Holding, Kept
 from raftd.jobs.model.job import Value
 from raftd.jobs.state import Queue
@@ -34,13 +39,16 @@ def restore(queue: Queue) -> None:
 def end_entry(queue: Queue, kept_before_bytes: int) -> None:
     """End an entry, at whose start the kept data used `kept_before_bytes`."""
     table, removals = queue.values, MAX_REMOVALS
-    has_kept_data = bool(
+    if (swept_id := queue.space.swept_id) is not None:
+        key_sweep.sweep_after(queue, swept_id)
+    has_upkeep = bool(
         queue.kept.size_bytes
+        or swept_id is not None
         or table.by_tube
         or table.unconverted
         or queue.policies.finished.releasing
     )
-    while has_kept_data and removals and _remove_next_outdated(queue):
+    while has_upkeep and removals and _remove_next_outdated(queue):
         removals -= 1
     usage = memory_estimate.measure(queue)
     if (
@@ -51,7 +59,7 @@ def end_entry(queue: Queue, kept_before_bytes: int) -> None:
         memory_and_disk_limits.update(queue)
     if queue.space.is_exhausted:
         queue.space.is_exhausted = memory_and_disk_limits.is_allowance_half_used(queue)
-    if not has_kept_data:
+    if not has_upkeep:
         queue.upkeep_due_ms = None
         return
     if _weigh(queue, queue.kept) > _find_share(queue):
@@ -61,10 +69,11 @@ def end_entry(queue: Queue, kept_before_bytes: int) -> None:
 
 
 def _plan_next(queue: Queue) -> None:
-    """Set the log time at which the next entry is needed to trim the kept data."""
+    """Set the log time at which the next entry is needed for the kept data or the sweep."""
     table = queue.values
     if (
         table.unconverted
+        or queue.space.swept_id is not None
         or queue.policies.finished.releasing
         or (queue.kept.size_bytes and _weigh(queue, queue.kept) > _find_share(queue))
     ):

@@ -11,12 +11,27 @@ from raftd.schema.commands import DiskSpace, LowMemory, MemoryLimit
 def set_memory_limit(queue: Queue, limit: MemoryLimit) -> None:
     space = queue.space
     if limit.size_bytes != space.limit_bytes:
-        # A queue that already exceeds the limit needs the whole allowance in order to drain.
-        space.memory_base_bytes = max(limit.size_bytes, queue.usage.stored_bytes)
-        space.is_exhausted = False
-        queue.low_memory = LowMemory(False)
-    space.limit_bytes, space.limit_node = limit.size_bytes, limit.node
+        space.limit_bytes = limit.size_bytes
+        _restart_memory_allowance(queue)
+    space.limit_node = limit.node
     size_outcomes(queue)
+
+
+def _restart_memory_allowance(queue: Queue) -> None:
+    space = queue.space
+    # A queue that already exceeds the limit needs the whole allowance in order to drain.
+    space.memory_base_bytes = max(space.limit_bytes, queue.usage.stored_bytes)
+    space.is_exhausted = False
+    queue.low_memory = LowMemory(False)
+
+
+def restart_allowances(queue: Queue) -> None:
+    """Replace all values that depend on an earlier size of the queue."""
+    space = queue.space
+    space.disk_base_bytes = queue.usage.disk_bytes if space.disk_allowance_bytes else 0
+    space.is_exhausted = False
+    if space.limit_bytes:
+        _restart_memory_allowance(queue)
 
 
 def size_outcomes(queue: Queue) -> None:
