@@ -14,6 +14,7 @@ from raftd.testing.local_cluster import LocalNode
 from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster
 from tests.released.record_program import VARIANTS, find_recorded, run_program
+from tests.released.structs import is_compatible
 from tests.released.versions import RELEASED, extract_source
 
 #: The released levels that have Python clients. Only the oldest is tested by default, to save time.
@@ -110,19 +111,6 @@ CORRECTIONS = {
     "release of a buried job": _LOST,
     "bury of a deleted job": _LOST,
 }
-
-
-def is_compatible(current, released):
-    """Whether two values are equal, except for new fields of structs."""
-    match current, released:
-        case dict(), dict():
-            return all(
-                name in current and is_compatible(current[name], value)
-                for name, value in released.items()
-            )
-        case list(), list():
-            return len(current) == len(released) and all(map(is_compatible, current, released))
-    return current == released
 
 
 @pytest.mark.parametrize(

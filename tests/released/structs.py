@@ -163,6 +163,19 @@ def extends(new: Any, old: Any) -> bool:
     return bool(new == old)
 
 
+def is_compatible(current: Any, released: Any) -> bool:
+    """Whether two values are equal, except for new fields of structs."""
+    match current, released:
+        case dict(), dict():
+            return all(
+                name in current and is_compatible(current[name], value)
+                for name, value in released.items()
+            )
+        case list(), list():
+            return len(current) == len(released) and all(map(is_compatible, current, released))
+    return bool(current == released)
+
+
 def main() -> None:
     examples, accepts_names = read_examples(), "--renamed" in sys.argv[1:]
     for name, kind in find_structs().items():
