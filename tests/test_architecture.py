@@ -40,6 +40,7 @@ _RULES: dict[str, tuple[str, bool]] = {
     "daemon.options": ("", False),
     "tap": ("daemon web server config client.url_parameters", True),
     "testing": ("client work wire.client schema", False),
+    "bench": ("testing", False),
     "lab": ("testing client pki.authority wire.client schema", False),
     "lab.sim": (f"client.core client.retry {_NODE}", True),
     "lab.chaos": (f"{_LOCAL_CLUSTERS} lab.sim client {_NODE}", True),

@@ -20,16 +20,17 @@ RECORDED = Path(__file__).parent / "recorded"
 RELEASED = {1: "2fb8579", 6: "07d7dfe", 7: "b07a76e", 8: "f36a2f9", 9: "b5b0cd3"}
 
 
-def extract_source(level: int, directory: Path) -> Path:
-    """Return a directory with the package of a released version, to run with the dependencies of
-    this environment. Skips the test if the git history lacks the version."""
+def extract_source(level: int, directory: Path, *paths: str) -> Path:
+    """Return a directory with `paths` of a released version: by default its package, to run with
+    the dependencies of this environment. Skips the test if the git history lacks the version."""
     if shutil.which("git") is None:
         pytest.skip("needs git, to read the released version from the history")
     commit = RELEASED[level]
     git = ["git", "-C", str(REPOSITORY)]
     if subprocess.run([*git, "cat-file", "-e", commit], capture_output=True).returncode:
         pytest.skip(f"needs commit {commit}: the git history is missing or shallow")
-    archive = subprocess.run([*git, "archive", commit, "raftd"], capture_output=True, check=True)
+    command = [*git, "archive", commit, *(paths or ["raftd"])]
+    archive = subprocess.run(command, capture_output=True, check=True)
     subprocess.run(["tar", "x", "-C", str(directory)], input=archive.stdout, check=True)
     return directory
 
