@@ -236,7 +236,7 @@ class Version:
             store = ResultStore(client, "tasks")
             assert {key: store.get(key) for key in STORED_VALUES} == STORED_VALUES
             expiring = client.peek(tube=VALUE_TUBE, unique="value small")
-            # A value that is stored at level 9 expires after half a century at the latest.
+            # Level 9 limits the lifetime of a new value to half a century.
             lifetime_s = CENTURY_S if self.level < 9 else CENTURY_S / 2
             assert lifetime_s / 2 < expiring.left <= lifetime_s
             assert client.peek_next("large").body == LARGE_BODY
