@@ -15,7 +15,12 @@ from typing import cast
 import msgspec
 
 from raftd.jobs import placement, reservations
-from raftd.jobs.capacity import framework_results, kept_data_eviction, memory_and_disk_limits
+from raftd.jobs.capacity import (
+    framework_results,
+    kept_data_eviction,
+    key_sweep,
+    memory_and_disk_limits,
+)
 from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.handlers import (
@@ -41,7 +46,7 @@ from raftd.jobs.state import AddressedReply, Queue
 from raftd.jobs.workflows import groups
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.levels import KEY_EXPIRY_LEVEL, VERSION_0_4_LEVEL
 
 #: Step limit for work outside of entries.
 _NO_LIMIT = 1 << 62
@@ -131,6 +136,8 @@ class StateMachine(Queue):
                 if self.level < VERSION_0_4_LEVEL <= level:
                     framework_results.start_conversion(self)
                     self.tracking.endings.set_aside()
+                if self.level < KEY_EXPIRY_LEVEL <= level:
+                    key_sweep.start(self)
                 self.level = max(self.level, level)
             case c.Tick() as tick:
                 self.charge_to_batch(self.costs.command + self.costs.job)

@@ -14,12 +14,13 @@ from raftd.testing.local_cluster import LocalNode
 from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster
 from tests.released.record_program import VARIANTS, find_recorded, run_program
+from tests.released.structs import is_compatible
 from tests.released.versions import RELEASED, extract_source
 
 #: The released levels that have Python clients. Only the oldest is tested by default, to save time.
-CLIENT_LEVELS = [6, *(pytest.param(level, marks=pytest.mark.load) for level in (7, 8))]
+CLIENT_LEVELS = [6, *(pytest.param(level, marks=pytest.mark.load) for level in (7, 8, 9))]
 #: The version number of each released level.
-VERSIONS = {1: "0.1.0", 6: "0.1.0", 7: "0.2.0", 8: "0.3.0"}
+VERSIONS = {1: "0.1.0", 6: "0.1.0", 7: "0.2.0", 8: "0.3.0", 9: "0.4.0"}
 
 
 def make_environment(source, url=""):
@@ -110,19 +111,6 @@ CORRECTIONS = {
     "release of a buried job": _LOST,
     "bury of a deleted job": _LOST,
 }
-
-
-def is_compatible(current, released):
-    """Whether two values are equal, except for new fields of structs."""
-    match current, released:
-        case dict(), dict():
-            return all(
-                name in current and is_compatible(current[name], value)
-                for name, value in released.items()
-            )
-        case list(), list():
-            return len(current) == len(released) and all(map(is_compatible, current, released))
-    return current == released
 
 
 @pytest.mark.parametrize(

@@ -80,13 +80,14 @@ def differences(old, new, excluded, path=""):
     """
     name = path.rpartition(".")[2]
     is_release = name == "version" and isinstance(old, str)  # not the version of a policy
+    is_figure = ".recent." in path  # each process observes its own
     if isinstance(old, dict) and isinstance(new, dict):
         for key, value in old.items():
             if key in new:
                 yield from differences(value, new[key], excluded, f"{path}.{key}")
             else:
                 yield f"{path}.{key} is missing"
-    elif name in excluded or name.startswith("cmd-") or is_release:
+    elif name in excluded or name.startswith("cmd-") or is_release or is_figure:
         return
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for place, pair in enumerate(zip(old, new, strict=True)):
@@ -235,7 +236,9 @@ class Version:
             store = ResultStore(client, "tasks")
             assert {key: store.get(key) for key in STORED_VALUES} == STORED_VALUES
             expiring = client.peek(tube=VALUE_TUBE, unique="value small")
-            assert CENTURY_S / 2 < expiring.left <= CENTURY_S
+            # Level 9 limits the lifetime of a new value to half a century.
+            lifetime_s = CENTURY_S if self.level < 9 else CENTURY_S / 2
+            assert lifetime_s / 2 < expiring.left <= lifetime_s
             assert client.peek_next("large").body == LARGE_BODY
         assert self.send("GET /v1/tubes/large/next")[1]["body"] == LARGE_BODY.decode()
 
@@ -301,6 +304,8 @@ def test_a_snapshot_is_loaded_with_all_data(version):
         (7, "encrypted"),
         (8, "backup"),
         (8, "encrypted"),
+        (9, "backup"),
+        (9, "encrypted"),
     ],
     indirect=["version"],
 )

@@ -48,7 +48,8 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     if side_tables.size_bytes:
         other_bytes += side_tables.size_bytes - side_tables.put_bytes
         stored_bytes += side_tables.put_bytes + workflows.child_count * sizes.CHILD
-        stored_bytes += len(policies.unique) * sizes.UNIQUE_KEY + policies.unique_key_bytes
+        if queue.space.swept_id is None:  # see `key_sweep.py`
+            stored_bytes += len(policies.unique) * sizes.UNIQUE_KEY + policies.unique_key_bytes
     if workflows.group_count:
         stored_bytes += (
             workflows.group_count * sizes.GROUP

@@ -37,8 +37,8 @@ def dump(
     """Yield the encoded snapshot pieces of `queue`, which must not change during the iteration.
 
     `piece_bytes` is the approximate size limit for a piece. Items are never split across pieces.
-    With `omit_locations`, large bodies are reduced to their size and checksum, so that all nodes
-    yield the same bytes.
+    With `omit_locations`, large bodies are reduced to their size and checksum, and inherited
+    endings are omitted, so that all nodes yield the same bytes.
     """
     return map(p.encode, list_pieces(queue, piece_bytes, omit_locations))
 
@@ -71,7 +71,7 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield from _dump_jobs(queue, piece_bytes, omit_locations)
     yield from _dump_policies(queue.policies, max_named_items)
     yield from _dump_results(queue, piece_bytes)
-    yield from _dump_endings(queue, max_named_items)
+    yield from _dump_endings(queue, max_named_items, omit_locations)
     yield from map(p.CancelledPiece, _batches(sorted(queue.tracking.cancelled), max_named_items))
     yield from _dump_groups(queue, max_named_items)
     yield from _dump_dependencies(queue.workflows, max_items)
@@ -204,12 +204,12 @@ def _dump_results(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
     yield from map(p.FinishedPiece, _sized_batches(rows, lambda row: len(row[1][4]), piece_bytes))
 
 
-def _dump_endings(queue: Queue, max_items: int) -> Iterator[p.Piece]:
+def _dump_endings(queue: Queue, max_items: int, omit_inherited: bool) -> Iterator[p.Piece]:
     table = queue.tracking.endings
     old: Iterable[tuple[Any, ...]] = table
     if queue.level >= VERSION_0_4_LEVEL:
         yield from map(p.OwnedEndingsPiece, _batches(table, max_items))
-        old = ((id, *ending) for id, ending in table.inherited.items())
+        old = () if omit_inherited else ((id, *ending) for id, ending in table.inherited.items())
     for outcome, endings in groupby(old, itemgetter(2)):
         for rows in _batches(map(itemgetter(0, 1), endings), max_items):
             yield p.EndingsPiece(False, outcome, rows)

@@ -14,6 +14,7 @@ from raftd.lab.sim.model.policies import OUT_OF_MEMORY, TUBE_FULL
 from raftd.lab.sim.model.users import OVER_QUOTA, Key, Refusal
 
 LEVEL = 9
+SWEEP_LEVEL = 10
 JOB_TOO_BIG = 15
 VALUE_DELAY_MS = 100 * 365 * 86_400_000
 _KEY_WINDOW_MS = 3_600_000
@@ -281,7 +282,20 @@ def _find_evictable(model: Model) -> list[_Item]:
     return items
 
 
+def _sweep_keys(model: Model) -> None:
+    for job in model.jobs.values():
+        if 0 < job["unique_until"] <= model.now_ms:
+            policies.free_unique_key(job)
+    (_, stored, disk), space = _measure(model), model.space
+    space |= {"disk base": disk if space["allowance"] else 0, "exhausted": False}
+    if space["limit"]:
+        space["base"], model.is_memory_low = max(space["limit"], stored), False
+    model.is_sweep_due = False
+
+
 def end_entry(model: Model) -> None:
+    if model.is_sweep_due:
+        _sweep_keys(model)
     _remove_outdated(model)
     model.usage = _measure(model)
     (queue, stored, disk), space, limit = model.usage, model.space, model.space["limit"]

@@ -67,6 +67,12 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
     cost = RequestCost().add_put(model, put, tubes)
     count = cost.jobs
     model.steps += count * model.cost["job"]
+    if (
+        put.unique
+        and model.level < capacity.LEVEL
+        and (refusal := _check_old_put(model, key, cost))
+    ):
+        return refusal
     old = policies.find_unique_job(model, put.tube, put.unique[0]) if put.unique else None
     is_value = put.unique and put.tube.startswith("results;") and put.jobs[0][1] >= VALUE_DELAY_MS
     if is_value and old is None and model.level >= capacity.LEVEL:
@@ -92,18 +98,18 @@ def admit_put(model: Model, key: Key, cost: RequestCost, claim: bool | None = No
 def _put_duplicate(
     model: Model, key: Key, put: PutFields, old: Job, cost: RequestCost
 ) -> list[Any]:
-    refusal = _check_old_put(model, key, cost)
+    cost.growth = {}
+    refusal = admit_put(model, key, cost) if model.level < 8 else None
     if model.level >= capacity.LEVEL and put.key:
         refusal = admit_put(model, key, RequestCost(1, capacity.text_bytes(put.key)))
     return refusal or [_INSERTED_MANY, old["id"], 1, True]
 
 
 def _check_old_put(model: Model, key: Key, cost: RequestCost) -> Refusal:
-    """Check a put that creates no job, below feature level 9. It is free at level 8."""
-    if model.level >= capacity.LEVEL:
-        return None
-    user, cost.growth = access.find_session_user(model, key), {}
-    return capacity.admit(model, user and dict(user) if model.level == 8 else user, cost, False)
+    """Check the size, space and quota of a unique put below feature level 9, without a charge."""
+    user, trial = access.find_session_user(model, key), RequestCost(cost.jobs)
+    trial.bodies = cost.bodies
+    return capacity.admit(model, user and dict(user), trial, False)
 
 
 def _put_value(model: Model, key: Key, put: PutFields, cost: RequestCost) -> list[Any]:
@@ -174,7 +180,7 @@ def _put_replacing(
         others = [job for job in model.jobs.values() if job["tube"] == put.tube and job is not old]
         size = len(body) + sum(len(job["body"]) for job in others)
         if max_bytes and size > max_bytes and len(body) > len(queued["body"]):
-            return _check_old_put(model, key, cost) or [TUBE_FULL]
+            return [TUBE_FULL]
         cost.remove_job(model, queued)
         cost.growth = {}
         if refusal := admit_put(model, key, cost, put.is_follow_up):

@@ -127,6 +127,8 @@ class Model:
             ("limit", "node", "base", "disk base", "allowance"), 0
         )
         self.space["exhausted"] = self.has_rejected = False
+        # A simulation has so few jobs that the sweep of expired keys ends in its first entry.
+        self.space["swept"], self.is_sweep_due = None, False
         self.usage, self.evicted = [0, 0, 0], [0, 0, 0]
         self.level = 0
         self.topics: list[str] = []
@@ -418,6 +420,7 @@ class Model:
                     self.inherited = set(self.endings)
                 if self.level < tracking.DEPARTURES_LEVEL <= level:
                     self.added = len(self.jobs)
+                self.is_sweep_due = self.level < capacity.SWEEP_LEVEL <= level
                 self.level = max(self.level, level)
             case [tag, node, directory_id] if tag == DIRECTORY:
                 self.directories.setdefault(node, directory_id)
