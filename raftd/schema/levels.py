@@ -69,14 +69,18 @@ VERSION_0_4_LEVEL = 9
 #: From this level on, nodes compare their states.
 COMPARISON_LEVEL = 10
 
-#: From this level on, the state does not depend on the version that freed an expired unique key.
+#: At this level, all nodes free their expired unique keys.
 KEY_EXPIRY_LEVEL = 10
 
 #: From this level on, setting an unchanged schedule has no effect, and a one-time schedule waits
 #: for room in its tube.
 SCHEDULE_UPDATE_LEVEL = 10
 
-#: From this level on, each job that leaves the queue is counted and has an outcome.
+#: From this level on, the idle periods of a restored state begin with the new cluster.
+IDLE_PERIODS_LEVEL = 10
+
+#: From this level on, each job that leaves the queue is counted, a replay evicts no job, a failed
+#: attempt ends the time to live, and a delivery states the time to live that is left.
 DEPARTURES_LEVEL = 10
 
 

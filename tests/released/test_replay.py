@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from raftd.jobs.snapshot import format as p
+from raftd.jobs.snapshot.hashes import compute_digest, is_comparable, summarize
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_4_LEVEL
@@ -59,6 +60,7 @@ def read_state(snapshot):
     return [
         *(piece for piece in pieces if type(piece) is not p.EndingsPiece),
         sorted(row for row in outcomes if row[0] not in machine.jobs),
+        is_comparable(machine) and [summarize(machine), *compute_digest(machine)],
     ]
 
 

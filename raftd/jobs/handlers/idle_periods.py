@@ -14,7 +14,7 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.policies import tube_expiry
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import parents_and_replacements
-from raftd.schema.levels import SCHEDULE_UPDATE_LEVEL
+from raftd.schema.levels import IDLE_PERIODS_LEVEL
 
 #: A log time that is never reached. A suspended timer is set to this time plus its period.
 _SUSPENDED_MS = 1 << 60
@@ -33,7 +33,7 @@ def suspend(queue: Queue) -> None:
 
 def restart(queue: Queue) -> None:
     """Begin the suspended idle periods, if there are any."""
-    if queue.level < SCHEDULE_UPDATE_LEVEL:
+    if queue.level < IDLE_PERIODS_LEVEL:
         return
     while (timer := queue.timers.max()) is not None and timer[0] >= _SUSPENDED_MS:
         due_ms, kind, id = timer

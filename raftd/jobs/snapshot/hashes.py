@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any
 
+from raftd.jobs.capacity import key_sweep
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.snapshot.write import list_pieces
 from raftd.jobs.state import Queue
@@ -23,7 +24,7 @@ _ITEMS_PER_RESULT = 50_000
 
 def is_comparable(queue: Queue) -> bool:
     """Return whether the state must be the same on all nodes."""
-    return queue.level >= COMPARISON_LEVEL
+    return queue.level >= COMPARISON_LEVEL and key_sweep.has_ended(queue)
 
 
 def summarize(queue: Queue) -> bytes:
@@ -65,7 +66,7 @@ def _list_items(queue: Queue) -> Iterator[object]:
         if type(piece) is p.JobsPiece:
             row: Any = piece.rows[0]
             yield row[0], tube_names[row[1]], row[2:]
-        elif type(piece) is not p.EndingsPiece:  # inherited endings can differ between nodes
+        else:
             yield piece
 
 
