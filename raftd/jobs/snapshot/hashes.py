@@ -12,6 +12,7 @@ from hashlib import blake2b
 from typing import Any
 
 from raftd.jobs.capacity import key_sweep
+from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.snapshot.write import list_pieces
 from raftd.jobs.state import Queue
@@ -36,12 +37,13 @@ def summarize(queue: Queue) -> bytes:
     numbers = (
         (queue.now_ms, queue.last_id, queue.last_token, queue.total_jobs, queue.job_timeouts),
         (counts.ready, counts.blocked, counts.reserved, counts.delayed, counts.buried),
-        (queue.bodies.total_bytes, queue.usage.queue_bytes, queue.kept.size_bytes),
+        (queue.bodies.total_bytes, estimate_shared_bytes(queue), queue.kept.size_bytes),
         (queue.is_memory_low, queue.is_disk_space_low, queue.timers.count),
         (len(queue.tubes), queue.watches, len(clients.sessions), clients.last_number),
         (policies.last_version, policies.died, policies.expired, policies.dropped, policies.dead),
         (len(policies.unique), len(policies.finished.jobs), len(queue.keys.used)),
         (queue.schedules.last_version, len(queue.schedules.by_name), len(queue.access.users)),
+        sorted(row for row in queue.tracking.departures.items() if row[1]),
     )
     return _hash(numbers)
 
