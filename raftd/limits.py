@@ -268,8 +268,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     body_file_bytes: int = 32 << 20
     #: Minimum size in bytes of a read from a body file. The next jobs usually follow in the file.
     read_ahead_bytes: int = 256 << 10
-    #: Milliseconds between the starts of the passes that verify all body files. A pass takes at
-    #: most this long, so each file is read at least once a day.
+    #: Milliseconds between the starts of the passes that verify all files. A pass takes at most
+    #: this long, so each file is read at least once a day.
     scrub_interval_ms: int = 12 * 3_600_000
     #: Rate of a background pass in bytes per second, unless the interval requires a higher rate.
     scrub_bytes_per_s: int = 2 << 20

@@ -129,7 +129,8 @@ def back_up_directory(
     check_does_not_exist(path)
     fs, parent = RealFileSystem(), os.path.dirname(os.path.abspath(path))
     with lock_directory(fs, directory), closing(ScratchFiles()) as scratch:
-        state = DirectoryState(directory, read_log(fs, directory), scratch, parent)
+        log = read_log(fs, directory, accepts_loss=drops_damaged_jobs)
+        state = DirectoryState(directory, log, scratch, parent)
 
         # The state is loaded lazily, after the key derivation has released its 128 MiB.
         def parts() -> Iterator[bytes]:
@@ -138,7 +139,8 @@ def back_up_directory(
                 yield from read_body_file(fs, body_path(f"{directory}/bodies", file.number), file)
             yield from _take_new_files(state, scratch, parent)
 
-        return Backup(write_backup(path, parts(), passphrase), not state.missing_ids)
+        meta = write_backup(path, parts(), passphrase)
+        return Backup(meta, not state.missing_ids and not (log.loss and drops_damaged_jobs))
 
 
 def _take_new_files(state: SavedState, scratch: ScratchFiles, directory: str) -> Iterator[bytes]:

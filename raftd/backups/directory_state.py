@@ -37,7 +37,9 @@ class DirectoryState(SavedState):
         `warn` is called if jobs are dropped, or acknowledged entries may be missing.
         """
         log, machine = self._log, self.machine
-        if log.tail is not None and log.tail.damage is Damage.UNCERTAIN:
+        if log.loss:
+            warn(f"{log.loss}. Any changes after entry {log.last_index} are left out")
+        elif log.tail is not None and log.tail.damage is Damage.UNCERTAIN:
             warn(
                 f"the last {log.tail.size} bytes of the log are damaged ({log.tail.reason}): any "
                 "entries they contain are left out, even if they were acknowledged"

@@ -22,6 +22,7 @@ from raftd.common.peer_port import check_node_is_stopped
 from raftd.raft.messages import MemberAddress
 from raftd.raft.ready import NO_BASE
 from raftd.storage.bodies import BodyFile, body_path
+from raftd.storage.consistency import TORN_WRITE
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.inspect import StoredLog, find_body_files, read_log
 from raftd.storage.log import SegmentedLog
@@ -61,7 +62,7 @@ def create_new_cluster(
     kept, new = f"{directory}.before-{suffix}", f"{directory}.new-{suffix}"
     with lock_directory(fs, directory), building_directory(new):
         check_node_is_stopped(address.host, address.peer)
-        log = read_log(fs, directory)
+        log = read_log(fs, directory, accepts_loss=drops_damaged_jobs)
         _warn_if_outdated(log, warn)
         state = DirectoryState(directory, log, fs, f"{new}/bodies")
         meta = state.load(drops_damaged_jobs, warn)
@@ -126,14 +127,19 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
     found = find_body_files(fs, directory, log.meta, verify=True)
     damaged_files = [file for file, is_intact in found if not is_intact]
     yield from describe_damage(fs, directory, log, damaged_files)
+    for problem in log.problems:
+        yield f"{problem}. No entry is lost, and the node replaces this file when it is started"
+    if log.loss:
+        yield f"{log.loss}. Start the node: it discards the log"
+        return
     tail = log.tail
     has_uncertain_tail = tail is not None and tail.damage is Damage.UNCERTAIN
     if tail is not None:
         yield f"the last {tail.size} bytes of log/{tail.name} are damaged: {tail.reason}"
     if not identity.uncertain and not has_uncertain_tail:
         if tail is not None:
-            yield "the incomplete write will be discarded at startup; no acknowledged entry is lost"
-        elif not damaged_files:
+            yield f"the incomplete write will be discarded at startup. {TORN_WRITE}"
+        elif not damaged_files and not log.problems:
             yield "no problems found"
         return
     yield (

@@ -65,9 +65,9 @@ def _verify(fs: FileSystem, directory: str) -> tuple[list[str], list[str]]:
 
 
 def find_start_problems(fs: FileSystem, directory: str) -> list[str]:
-    """Return a description of the damage that would prevent the node from starting, if any."""
+    """Return a description of the damage that the node would find at startup, if any."""
     try:
-        read_log(fs, directory)
+        log = read_log(fs, directory)
     except CorruptionError as damage:
         return [str(damage)]
-    return []
+    return [log.loss] if log.loss else log.problems

@@ -19,6 +19,7 @@ from raftd.limits import MAX_APPLY_BYTES
 from raftd.node.admin import Administration, OnResult
 from raftd.node.bodies.fetch_from_peer import BodyCopies
 from raftd.node.bodies.held_replies import HeldReplies
+from raftd.node.bodies.leader_check import LeaderCheck
 from raftd.node.bodies.reader import BodyReader
 from raftd.node.bodies.scrub import Scrub
 from raftd.node.config import NodeConfig
@@ -62,6 +63,8 @@ from raftd.wire.peer import (
     BodyRequest,
     ClockReply,
     ClockRequest,
+    FileCheckReply,
+    FileCheckRequest,
     Forward,
     ForwardRefused,
     Hello,
@@ -177,7 +180,11 @@ class Node(NodeState):
             observer.message_logged,
         )
         self.repair = self.compaction.repair
-        self.scrub = Scrub(self, self.repair, environment, self._run_callback)
+        self.scrub = Scrub(
+            self, self.compaction, environment, self._run_callback, observer.message_logged
+        )
+        self._leader_check = LeaderCheck(self, self.scrub, self.levels, transport)
+        self.compaction.confirm_leader = self._leader_check.confirm
         self._administration = Administration(self.raft, transport.send)
         self.wall_clock = ClockSkewMonitor(
             self.raft, self._clocks, transport.send, observer.message_logged
@@ -395,6 +402,7 @@ class Node(NodeState):
             self.body_copies.tick()
             self.repair.tick()
             self.scrub.tick()
+            self._leader_check.tick()
             self.positions.poll(now_ms)
             self._settings.poll()
             self.memory.poll()
@@ -449,6 +457,8 @@ class Node(NodeState):
                 self.statuses.receive(sender, message)
             case BodyRequest() | BodyReply():
                 self.body_copies.receive(sender, message)
+            case FileCheckRequest() | FileCheckReply():
+                self._leader_check.receive(sender, message)
             case _:
                 self.raft.step(sender, message)
         self.wake()

@@ -75,6 +75,8 @@ class RaftState:
         #: The log tail is certain again once this index is committed and durable here; 0 if
         #: unknown.
         self.tail_certain_index = 0
+        #: The index and term of an entry that an earlier process knew to be committed.
+        self.recorded_commit = (0, 0)
         #: The newest durable snapshot, for followers that need one.
         self.snapshot: Snapshot | None = None
         #: Whether a complete snapshot from the leader is being installed (R30).
@@ -159,11 +161,15 @@ class RaftState:
     def commit_snapshot(self, snapshot: Snapshot) -> None:
         """Commit all entries up to the last one in the leader's snapshot (R29).
 
-        Do nothing if this log does not have that entry. If it has, the snapshot is not needed, and
+        This requires that the log has that entry. The snapshot is then not needed, and
         installing it would discard later entries that this node may have acknowledged.
+
+        Also commit up to `recorded_commit`, which this leader cannot confirm. The entries may have
+        the last intact copy of a job, which is found only if they are applied (I54).
         """
-        if self.log.term_at(snapshot.index) == snapshot.term:
-            self.log.commit_to(snapshot.index)
+        for index, term in (self.recorded_commit, (snapshot.index, snapshot.term)):
+            if self.log.term_at(index) == term:
+                self.log.commit_to(index)
 
     def clear_uncertain_tail(self) -> None:
         """Clear `uncertain` once the entry at `tail_certain_index` is committed and durable.

@@ -14,15 +14,17 @@ that cannot be read count as zeros. An empty marker file records the damage for 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from random import Random
 from typing import TypeVar
 from zlib import crc32
 
 import msgspec
 
+from raftd.errors import CorruptionError
 from raftd.storage.disk_worker import Worker, run_operation
-from raftd.storage.filesystem import FileSystem, remove_if_exists
+from raftd.storage.file_check import FileCheck
+from raftd.storage.filesystem import FileSystem, is_temporary, remove_if_exists
 
 _T = TypeVar("_T")
 
@@ -31,11 +33,6 @@ _MARK_SUFFIX = ".damaged"
 _VERIFY_BYTES = 1 << 20
 #: The unit in which a disk fails to read.
 _PAGE_BYTES = 4_096
-#: Errors that do not indicate damage. The read is repeated later.
-_TEMPORARY_ERRORS = frozenset(
-    {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
-    | {errno.EAGAIN, errno.EINTR, errno.EBUSY, errno.ETIMEDOUT}
-)
 #: Number of body files from which new files bypass the page cache, because their jobs will not be
 #: reserved soon. Filling the cache takes CPU time, and syncing a whole file at once delays the log.
 CACHED_FILES = 8
@@ -64,7 +61,7 @@ def read_padded(read: Callable[[str, int, int], bytes], path: str, offset: int, 
     try:
         return read(path, offset, size).ljust(size, b"\0")
     except OSError as error:
-        if error.errno in _TEMPORARY_ERRORS:
+        if is_temporary(error):
             raise
         # One bad sector must not cost the bodies around it.
         pages = size // _PAGE_BYTES + 2 if error.errno == errno.EIO else 0
@@ -74,7 +71,7 @@ def read_padded(read: Callable[[str, int, int], bytes], path: str, offset: int, 
         try:
             part = read(path, start, end - start) if start < end else b""
         except OSError as error:
-            if error.errno in _TEMPORARY_ERRORS:
+            if is_temporary(error):
                 raise
         else:
             data[start - offset : start - offset + len(part)] = part
@@ -237,16 +234,31 @@ class BodyFiles:
             self._reader, lambda: read_padded(self._fs.read_at, path, offset, size), done, on_error
         )
 
-    def checksum(
-        self, number: int, offset: int, size: int, crc: int, done: Callable[[int | None], None]
-    ) -> None:
-        """Extend `crc` by a part of a file on the disk. The result is None on a temporary error."""
-        path = body_path(self.directory, number)
+    def list_checks(self, block_bytes: int) -> list[FileCheck]:
+        """Return a check of each file, which reads `block_bytes` at a time from the disk."""
+        files = [*self.closed.values(), *([self.open_file] if self.open_file is not None else [])]
+        return [self._create_check(file, block_bytes) for file in files]
 
-        def extend() -> int:
-            return crc32(read_padded(self._fs.read_uncached, path, offset, size), crc)
+    def _create_check(self, file: BodyFile, block_bytes: int) -> FileCheck:
+        path = body_path(self.directory, file.number)
 
-        run_operation(self._reader, extend, done, lambda _: done(None))
+        def verify() -> Iterator[int]:
+            crc = 0
+            for offset in range(0, file.size_bytes, block_bytes):
+                size = min(block_bytes, file.size_bytes - offset)
+                crc = crc32(read_padded(self._fs.read_uncached, path, offset, size), crc)
+                yield offset + size
+            if crc != file.crc or file.number in self.damaged:
+                raise CorruptionError(f"{path} is damaged")
+
+        return FileCheck(
+            path,
+            file.size_bytes,
+            verify,
+            self._reader,
+            lambda: self.is_in_use(file.number),
+            lambda problem: self.mark_damaged(file.number),
+        )
 
     def is_in_use(self, number: int) -> bool:
         """Return whether a file is closed or open, and has not been dropped."""

@@ -8,34 +8,54 @@ from raftd.common.note import Note
 from raftd.errors import ADVICE, CorruptionError
 from raftd.raft.membership import Membership
 from raftd.raft.messages import Configuration, Entry
-from raftd.raft.ready import Base
 from raftd.storage.filesystem import FileSystem
-from raftd.storage.log import RecoveredLog, SegmentedLog, Tail
+from raftd.storage.log import SegmentedLog
 from raftd.storage.log_damage import Damage
-from raftd.storage.snapshots import Meta
+from raftd.storage.recovered_log import RecoveredLog, Tail
+from raftd.storage.snapshots import FoundSnapshot, Meta
 from raftd.storage.vote import Identity
+
+#: What is known about a torn write. Only the last moments before a crash are not recorded.
+TORN_WRITE = (
+    "This is normal after a crash: the write was not acknowledged, unless the disk has lost data "
+    "that it had synced"
+)
+_REPLACE = "Replace this node with `raftd member replace`. If no other node has its data,"
+_SNAPSHOT_REMEDY = f"{_REPLACE} restore a backup"
+_LOG_REMEDY = (
+    f"{_REPLACE} keep the entries before the damage with "
+    "`raftd recover --new-cluster --drop-damaged-jobs`"
+)
 
 
 def recover_log(
-    fs: FileSystem, directory: str, identity: Identity, base: Base, log: SegmentedLog
+    fs: FileSystem,
+    directory: str,
+    identity: Identity,
+    snapshot: FoundSnapshot,
+    log: SegmentedLog,
+    accepts_loss: bool = False,
 ) -> RecoveredLog:
-    """Read the log and check that it is complete according to `identity`.
+    """Read the log, and check that it and `snapshot` are complete according to `identity`.
 
-    Raises CorruptionError.
+    Raises CorruptionError. With `accepts_loss`, the log may end at damage (`RecoveredLog.loss`).
     """
     if identity.incarnation > 1 and not fs.exists(f"{directory}/log"):
         raise CorruptionError(f"{directory}/log is missing. Nothing was changed. {ADVICE}")
-    if base.index < identity.snapshot_index:
-        raise CorruptionError(
-            f"{directory}/snap: the snapshot of entry {identity.snapshot_index} or later is "
-            f"missing. Nothing was changed. {ADVICE}"
-        )
+    base = snapshot.base
     recovered = log.recover(identity.first_segment, base)
-    if log.number < identity.segment:
-        raise CorruptionError(
-            f"{directory}/log: segment {identity.segment}, referenced by the vote file, is "
-            f"missing. The last segment is {log.number}. Nothing was changed. {ADVICE}"
-        )
+    _check_end(directory, identity, log, recovered)
+    # The log replaces a damaged or missing snapshot if it still has all of its entries.
+    needed_index = max(identity.snapshot_index, snapshot.damaged_index)
+    if base.index < needed_index and not (
+        recovered.contains_base and recovered.last_index >= needed_index
+    ):
+        problem = f"{directory}/snap: the snapshot of entry {needed_index} or later is missing"
+        if snapshot.damage is not None:
+            problem = snapshot.damage.problem
+        raise CorruptionError(problem, "Nothing was changed", _SNAPSHOT_REMEDY, ADVICE)
+    if recovered.loss and not accepts_loss:
+        raise CorruptionError(recovered.loss, "Nothing was changed", _LOG_REMEDY, ADVICE)
     last_term = recovered.newest_entries[-1].term if recovered.newest_entries else base.term
     if last_term > identity.term:
         raise CorruptionError(
@@ -50,6 +70,39 @@ def recover_log(
     return recovered
 
 
+def _check_end(
+    directory: str, identity: Identity, log: SegmentedLog, recovered: RecoveredLog
+) -> None:
+    """Add the damage to `recovered` that only the vote file reveals."""
+    if log.number < identity.segment:
+        problem = (
+            f"{directory}/log: segment {identity.segment}, referenced by the vote file, is "
+            f"missing. The last segment is {log.number}"
+        )
+        recovered.add_damage(identity.segment, problem)
+    end, found = identity.log_end, log.end
+    is_reached = (found.segment, found.offset) >= (end.segment, end.offset)
+    if is_reached or end.segment < identity.first_segment:
+        return
+    problem = (
+        f"{directory}/log: segment {end.segment} is cut short or damaged at its end: the entries "
+        f"up to {end.index} had been synced to disk, but the last readable entry is {found.index}"
+    )
+    recovered.add_damage(end.segment, problem)
+    recovered.tail = None
+    if end.index <= recovered.base.index and not recovered.has_skipped_entries:
+        recovered.loss, recovered.is_end_unknown = "", True
+        log.number = max(log.number, identity.segment)  # the numbers of lost segments stay used
+
+
+def describe_unknown_end(recovered: RecoveredLog) -> str:
+    """Return the description of a log whose end is unknown."""
+    return (
+        f"{recovered.damaged[max(recovered.damaged)]}. The snapshot has all entries that the log "
+        "is known to have had, but the last entries before a crash may be missing"
+    )
+
+
 def find_voters(identity: Identity, meta: Meta | None, entries: Sequence[Entry]) -> frozenset[int]:
     """Return the latest voters, including the old voters in a joint configuration."""
     configuration = meta.configuration if meta is not None else Configuration(b"", identity.voters)
@@ -59,7 +112,7 @@ def find_voters(identity: Identity, meta: Meta | None, entries: Sequence[Entry])
 def describe_removed_tail(tail: Tail, copy_name: str, is_only_voter: bool) -> Note:
     """Return the log message for an unreadable log tail that has been removed."""
     if tail.damage is Damage.TORN:
-        consequence = "A crash interrupted this write before it was acknowledged"
+        consequence = TORN_WRITE
     elif is_only_voter:
         consequence = (
             "Any acknowledged jobs in the removed data are lost because no other node has a copy"

@@ -16,6 +16,10 @@ from typing import Protocol
 from raftd.errors import DirectoryLocked
 
 _NO_LIMIT = 1 << 62
+_TEMPORARY_ERRORS = frozenset(
+    {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
+    | {errno.EAGAIN, errno.EINTR, errno.EBUSY, errno.ETIMEDOUT}
+)
 
 
 class File(Protocol):
@@ -89,13 +93,18 @@ class FileSystem(Protocol):
         """Remove a directory and its contents. The removal is neither atomic nor durable."""
 
     def rename(self, path: str, to: str) -> None:
-        """Rename a file to an unused name in its directory, or move a directory.
+        """Rename a file within its directory, or move a directory.
 
-        The rename is durable after `sync_directory`.
+        The rename is durable after `sync_directory`. A file that has the new name is replaced.
         """
 
     def sync_directory(self, path: str) -> None:
         """Flush the directory entries of `path` to disk."""
+
+
+def is_temporary(error: OSError) -> bool:
+    """Return whether a failed read does not indicate damage, and can be repeated later."""
+    return error.errno in _TEMPORARY_ERRORS
 
 
 def list_by_number(fs: FileSystem, directory: str) -> list[str]:
@@ -116,8 +125,10 @@ def write_and_sync(fs: FileSystem, path: str, offset: int, data: bytes) -> None:
 class FileView:
     """The bytes of a file, up to its current size. Slices are read at least a block at a time."""
 
-    def __init__(self, fs: FileSystem, path: str, block_bytes: int = 64 << 10) -> None:
-        self._fs = fs
+    def __init__(
+        self, fs: FileSystem, path: str, block_bytes: int = 64 << 10, is_cached: bool = True
+    ) -> None:
+        self._read = fs.read_at if is_cached else fs.read_uncached
         self._path = path
         self._block_bytes = block_bytes
         self._size = fs.size(path)
@@ -132,7 +143,7 @@ class FileView:
         if start >= stop:
             return b""
         if start < self._start or stop > self._start + len(self._block):
-            self._block = self._fs.read_at(self._path, start, max(stop - start, self._block_bytes))
+            self._block = self._read(self._path, start, max(stop - start, self._block_bytes))
             self._start = start
         return self._block[start - self._start : stop - self._start]
 
@@ -202,7 +213,15 @@ class RealFileSystem:
         return bool(mode & 0o077)
 
     def lock(self, path: str) -> None:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            if error.errno != errno.EROFS:
+                raise
+            # A disk error often leaves the file system read-only, and tools must still read it.
+            # Without the file, no process holds the lock.
+            existing = path if os.path.exists(path) else os.path.dirname(path)
+            descriptor = os.open(existing, os.O_RDONLY | os.O_CLOEXEC)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -16,14 +16,14 @@ from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import Limits
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, Entry, Snapshot
-from raftd.raft.ready import NO_BASE
 from raftd.storage.bodies import BodyFile, body_path, is_intact, is_present
-from raftd.storage.consistency import recover_log
+from raftd.storage.consistency import describe_unknown_end, recover_log
 from raftd.storage.filesystem import FileSystem, FileView, list_by_number
-from raftd.storage.log import RecoveredLog, SegmentedLog, Tail, parse_name
+from raftd.storage.log import SegmentedLog, parse_name
 from raftd.storage.log_damage import Damage, Scan, scan_segment
+from raftd.storage.recovered_log import RecoveredLog, Tail
 from raftd.storage.segment_format import read_batches
-from raftd.storage.snapshots import SUFFIX, Meta, SnapshotReader, snapshot_path
+from raftd.storage.snapshots import SUFFIX, Meta, SnapshotReader, find_newest, snapshot_path
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile, decode_slot
 
 _T = TypeVar("_T")
@@ -157,7 +157,7 @@ def _describe_damage(scan: Scan, is_last: bool) -> str:
     if scan.damage is Damage.CORRUPT or not is_last:
         return f"{where}; later data shows that this write had been synced to disk"
     if scan.damage is Damage.TORN:
-        return f"{where}: an interrupted or in-progress write that was never acknowledged"
+        return f"{where}: this looks like an interrupted or in-progress write"
     return f"{where}: this write may have been acknowledged"
 
 
@@ -205,6 +205,9 @@ class StoredLog(NamedTuple):
     `configuration` is the newest one. `read_entries()` yields the entries from `first_index` to
     `last_index`, without replaced entries. The last entries may be uncommitted; commit status is
     not stored. If the log is empty, `last_index` and `last_term` are those of the snapshot.
+
+    `loss` describes damage because of which entries are or may be missing, apart from `tail`.
+    `problems` describe damage that has cost no entries.
     """
 
     identity: Identity
@@ -215,25 +218,30 @@ class StoredLog(NamedTuple):
     last_index: int
     last_term: int
     read_entries: Callable[[], Iterator[Entry]]
+    loss: str
+    problems: list[str]
 
 
-def read_log(fs: FileSystem, directory: str) -> StoredLog:
-    """Read the log as on startup. Raises CorruptionError if it or the snapshot file is damaged."""
+def read_log(fs: FileSystem, directory: str, accepts_loss: bool = False) -> StoredLog:
+    """Read the log as on startup. Raises CorruptionError if the node could not start.
+
+    With `accepts_loss`, a log that has lost entries is read up to the damage.
+    """
     identity, _ = find_identity(fs, directory)
     if identity is None:
         raise CorruptionError(
             f"{directory}: neither vote.a nor vote.b is readable: "
             f"not a data directory, or its votes are lost. {ADVICE}"
         )
-    meta = None
-    for found in find_snapshots(fs, directory, verify=True):
-        if found.problem:
-            raise CorruptionError(found.problem)
-        meta = found.meta
-    base = meta.base if meta is not None else NO_BASE
+    found = find_newest(fs, f"{directory}/snap")
+    meta, base = found.meta, found.base
     log = SegmentedLog(fs, f"{directory}/log", bytes, Limits(log_memory_bytes=0))
-    recovered = recover_log(fs, directory, identity, base, log)
+    recovered = recover_log(fs, directory, identity, found, log, accepts_loss)
     tail = recovered.tail
+    loss = describe_unknown_end(recovered) if recovered.is_end_unknown else recovered.loss
+    problems = [] if loss else list(recovered.damaged.values())
+    if found.damage is not None:
+        problems.append(found.damage.problem)
     if not recovered.contains_base:  # the snapshot replaces the log (R29)
         recovered = RecoveredLog(base, 0)
     configuration = meta.configuration if meta else Configuration(b"", identity.voters)
@@ -249,6 +257,8 @@ def read_log(fs: FileSystem, directory: str) -> StoredLog:
         last.index,
         last.term,
         partial(log.read_recovered, recovered),
+        loss,
+        problems,
     )
 
 

@@ -12,16 +12,14 @@ zeros.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from functools import partial
 from typing import NamedTuple
 
 from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import LIMITS, SECTOR_BYTES, Limits
-from raftd.raft.messages import Entry, EntryKind, total_bytes
+from raftd.raft.messages import Entry, total_bytes
 from raftd.raft.ready import NO_BASE, Base
 from raftd.storage.filesystem import (
     File,
@@ -32,14 +30,20 @@ from raftd.storage.filesystem import (
     write_and_sync,
 )
 from raftd.storage.log_damage import Damage, Scan, scan_segment
+from raftd.storage.recovered_log import RecoveredLog, Tail
 from raftd.storage.segment_format import (
     ID_BYTES,
+    MIN_ENTRIES_BYTES,
     SEGMENT_HEADER_BYTES,
+    ScanError,
     encode_batch,
     find_batch_end,
+    read_batch,
     read_batches,
+    read_segment_header,
     segment_header,
 )
+from raftd.storage.vote import LogEnd
 
 _SUFFIX = ".log"
 
@@ -51,85 +55,6 @@ _MAX_PREALLOCATED_BYTES = 256 << 10
 _COPY_BYTES = 1 << 20
 #: With less free disk space, the log writes neither zeros nor optional copies.
 SCARCE_BYTES = 4 << 20
-
-
-class Tail(NamedTuple):
-    """The unreadable end of the last segment. `damage` is TORN or UNCERTAIN."""
-
-    name: str
-    offset: int
-    size: int
-    damage: Damage
-    reason: str
-
-
-class RecoveredLog:
-    """The log as read from the disk, before any repair.
-
-    `base` is the last entry of the snapshot. At most `memory_bytes` of entries are kept.
-    """
-
-    def __init__(self, base: Base, memory_bytes: int) -> None:
-        self.base = base
-        #: The newest entries after `base`. The last entry is kept regardless of its size.
-        self.newest_entries: deque[Entry] = deque()
-        #: All CONFIG entries after `base`.
-        self.config_entries: list[Entry] = []
-        #: (first index, term) for each run of entries, including the entries up to `base`.
-        self.term_starts: list[tuple[int, int]] = []
-        self.last_index = 0
-        self.segments = 0
-        self.size_bytes = 0
-        self.tail: Tail | None = None
-        self._remaining_bytes = memory_bytes
-
-    @property
-    def first_index(self) -> int:
-        """The index of the first entry, or in an empty log the index after `base`."""
-        return self.term_starts[0][0] if self.term_starts else self.base.index + 1
-
-    @property
-    def contains_base(self) -> bool:
-        """Whether the log contains the last entry of the snapshot or starts after it.
-
-        Otherwise the snapshot replaces the whole log (R29).
-        """
-        base = self.base
-        return self.first_index == base.index + 1 or self.term_at(base.index) == base.term
-
-    def term_at(self, index: int) -> int | None:
-        """Return the term of entry `index`, or None if the log does not contain it."""
-        run = bisect_right(self.term_starts, index, key=lambda start: start[0]) - 1
-        return self.term_starts[run][1] if run >= 0 and index <= self.last_index else None
-
-    def add(self, entry: Entry, name: str) -> None:
-        """Add the next entry from file `name`, overwriting the log from its index onward."""
-        index = entry.index
-        if self.last_index and index > self.last_index + 1:
-            raise CorruptionError(
-                f"log/{name}: entries between {self.last_index} and {index} are missing"
-            )
-        if index <= self.last_index:
-            self._truncate(index)
-        self.last_index = index
-        if not self.term_starts or self.term_starts[-1][1] != entry.term:
-            self.term_starts.append((index, entry.term))
-        if index > self.base.index:
-            if entry.kind is EntryKind.CONFIG:
-                self.config_entries.append(entry)
-            self.newest_entries.append(entry)
-            self._remaining_bytes -= entry.size_bytes
-            while self._remaining_bytes < 0 and len(self.newest_entries) > 1:
-                self._remaining_bytes += self.newest_entries.popleft().size_bytes
-
-    def _truncate(self, index: int) -> None:
-        """Remove entry `index` and all later ones."""
-        while self.newest_entries and self.newest_entries[-1].index >= index:
-            self._remaining_bytes += self.newest_entries.pop().size_bytes
-        while self.config_entries and self.config_entries[-1].index >= index:
-            self.config_entries.pop()
-        while self.term_starts and self.term_starts[-1][0] >= index:
-            self.term_starts.pop()
 
 
 def parse_name(name: str) -> tuple[int, bytes] | None:
@@ -144,14 +69,33 @@ def parse_name(name: str) -> tuple[int, bytes] | None:
 
 
 @dataclass
-class _Segment:
-    """A segment. `last_index` is the highest index of its entries, or 0."""
+class Segment:
+    """A segment.
+
+    `last_index` is the highest index of its entries, and `entries_end` the offset after the last
+    batch with entries. Both are 0 if it has no entries.
+    """
 
     number: int
     id: bytes
     path: str
     last_index: int = 0
     size_bytes: int = 0
+    entries_end: int = 0
+
+    def verify(self, fs: FileSystem, size_bytes: int) -> Iterator[int]:
+        """Read the first `size_bytes` from the disk, and yield the end of each batch.
+
+        Raises CorruptionError or OSError.
+        """
+        data, offset = FileView(fs, self.path, is_cached=False), SEGMENT_HEADER_BYTES
+        try:
+            chain = read_segment_header(data, self.number, self.id, None)
+            while offset < size_bytes:
+                _, chain, offset = read_batch(data, self.id, offset, chain)
+                yield offset
+        except ScanError as error:
+            raise CorruptionError(f"{self.path}, offset {error.first}: {error.reason}") from None
 
 
 class _SparseIndexEntry(NamedTuple):
@@ -187,7 +131,7 @@ class SegmentedLog:
         self._previous_crc = 0
         self._end = 0
         self._last_name = ""
-        # Offset of the last valid batch in the last recovered segment.
+        # Offset of the last batch that has been recovered or prepared.
         self._last_batch = 0
         self._file: File | None = None
         self._file_number = 0
@@ -197,7 +141,7 @@ class SegmentedLog:
         self._written = 0
         # Size of the open file, including the preallocated zeros after `_written`.
         self._file_bytes = 0
-        self._segments: list[_Segment] = []
+        self._segments: list[Segment] = []
         # Sparse index, in ascending order, without replaced entries.
         self._sparse_index: list[_SparseIndexEntry] = []
         # Index of the last written entry.
@@ -208,71 +152,91 @@ class SegmentedLog:
     def recover(self, first_number: int = 1, base: Base = NO_BASE) -> RecoveredLog:
         """Read the log, starting with segment `first_number`. Older segments are obsolete.
 
-        Raises CorruptionError if the log is corrupt. No file is modified.
+        The result describes any damage. Raises CorruptionError if a file does not belong to this
+        log. No file is modified.
         """
         self.number = first_number - 1
         found = RecoveredLog(base, self._memory_bytes)
-
-        def add(segment: _Segment, name: str, batch: list[Entry]) -> None:
-            for entry in batch:
-                found.add(entry, name)
-                segment.last_index = max(segment.last_index, entry.index)
-
         chain: int | None = None
         segments = []
         for name in list_by_number(self._fs, self._directory):
             parsed = parse_name(name)
             if parsed is not None and parsed[0] >= first_number:
-                segments.append((*parsed, name))
+                segments.append(Segment(*parsed, f"{self._directory}/{name}"))
             elif parsed is None and name.endswith(_SUFFIX):
                 raise CorruptionError(
                     f"{self._directory}/{name}: invalid log segment name. "
                     f"Nothing was changed. Restore the original name or remove the file"
                 )
-        for position, (number, segment_id, name) in enumerate(segments):
-            if number != self.number + 1:
-                raise CorruptionError(
-                    f"{self._directory}: segment {self.number + 1} is missing before {name}. "
-                    f"Nothing was changed. {ADVICE}"
-                )
-            path = f"{self._directory}/{name}"
-            data = FileView(self._fs, path, self._mark_bytes)
-            segment = _Segment(number, segment_id, path)
-            on_batch = partial(add, segment, name)
-            is_last = position == len(segments) - 1
-            scan = scan_segment(
-                data, number, segment_id, chain, is_last, on_batch, self._mark_bytes
-            )
-            if scan.damage is Damage.FOREIGN:
-                raise CorruptionError(f"{path}: {scan.reason}. Nothing was changed")
-            if scan.damage is not Damage.NONE:
-                found.tail = self._tail(name, len(data), scan, is_last)
+        for segment in segments:
+            name = segment.path.rpartition("/")[2]
+            if segment.number != self.number + 1:
+                problem = f"{self._directory}: segment {self.number + 1} is missing before {name}"
+                found.add_damage(segment.number - 1, problem)
+                chain = None
+            scan = self._recover_segment(found, segment, name, chain, segment is segments[-1])
             segment.size_bytes = scan.end
             self._segments.append(segment)
-            for index, offset in scan.marks:
-                self._mark(index, number, offset)
             if scan.end or chain is None:
                 chain = scan.chain
-            self.number, self._last_name, self._last_batch = number, name, scan.last_batch
+            self.number, self._last_name, self._last_batch = segment.number, name, scan.last_batch
             found.size_bytes += scan.end
         self._previous_crc = chain or 0
         self._last_index = found.last_index
         found.segments = len(segments)
         return found
 
-    def _tail(self, name: str, size_bytes: int, scan: Scan, is_last: bool) -> Tail:
-        """Return the unreadable end of a segment.
+    def _recover_segment(
+        self, found: RecoveredLog, segment: Segment, name: str, chain: int | None, is_last: bool
+    ) -> Scan:
+        """Add the entries and the damage of a segment to `found`. Return its last scan."""
 
-        Raises CorruptionError if a later write proves that the damaged data had been synced.
-        """
-        if scan.damage is Damage.CORRUPT or not is_last:
-            proof = "a later batch" if scan.damage is Damage.CORRUPT else "a later segment"
-            raise CorruptionError(
-                f"{self._directory}/{name}, offset {scan.bad_offset}: {scan.reason}, "
-                f"and {proof} shows that this write had been synced to disk. "
-                f"Nothing was changed. {ADVICE}"
+        def add(batch: list[Entry]) -> None:
+            for entry in batch:
+                found.add(entry, name)
+                segment.last_index = max(segment.last_index, entry.index)
+
+        number, data, start = segment.number, FileView(self._fs, segment.path, self._mark_bytes), 0
+        while True:
+            scan = scan_segment(
+                data, number, segment.id, chain, is_last, add, self._mark_bytes, start
             )
-        return Tail(name, scan.end, size_bytes - scan.end, scan.damage, scan.reason)
+            if scan.damage is Damage.FOREIGN:
+                if chain is None:
+                    raise CorruptionError(f"{segment.path}: {scan.reason}. Nothing was changed")
+                # The previous segment may have lost its end.
+                problem = found.damaged.get(number - 1, f"{segment.path}: {scan.reason}")
+                found.add_damage(number - 1, problem)
+                chain = None
+                continue
+            for index, offset in scan.marks:
+                self._mark(index, number, offset)
+            segment.entries_end = scan.entries_end or segment.entries_end
+            if scan.damage is not Damage.NONE:
+                self._add_damage(found, segment, name, len(data), scan, is_last)
+            if not (start := scan.next_batch):
+                break
+        if 0 < scan.end < len(data) and not is_last:
+            # If only a seal is damaged, the next segment follows the checksum of that seal.
+            return scan._replace(chain=encode_batch(segment.id, scan.end, scan.chain, ())[1])
+        return scan
+
+    @staticmethod
+    def _add_damage(
+        found: RecoveredLog, segment: Segment, name: str, size_bytes: int, scan: Scan, is_last: bool
+    ) -> None:
+        """Record damage as the tail of the log, unless a later write proves it had been synced."""
+        if is_last and not scan.next_batch:
+            found.tail = Tail(name, scan.end, size_bytes - scan.end, scan.damage, scan.reason)
+            return
+        proof = "a later batch" if scan.next_batch else "a later segment"
+        problem = (
+            f"{segment.path}, offset {scan.bad_offset}: {scan.reason}, "
+            f"and {proof} shows that this write had been synced to disk"
+        )
+        stop = scan.next_batch or size_bytes
+        is_seal_or_header = stop >= SEGMENT_HEADER_BYTES and stop - scan.end <= MIN_ENTRIES_BYTES
+        found.add_damage(segment.number, problem, may_hold_entries=not is_seal_or_header)
 
     def truncate_tail(self, tail: Tail, needs_copy: bool = True) -> str:
         """Truncate the unreadable tail after saving a copy. Return the copy's file name.
@@ -334,7 +298,7 @@ class SegmentedLog:
 
     def _unreadable(self, index: int) -> CorruptionError:
         return CorruptionError(
-            f"{self._directory}: cannot read entry {index}: the log is damaged. {ADVICE}"
+            f"{self._directory}: cannot read entry {index}: the log is damaged", ADVICE
         )
 
     # -- reading evicted entries --------------------------------------------------------------
@@ -359,10 +323,9 @@ class SegmentedLog:
     def reader(self, first: int, size_bytes: int) -> Callable[[], list[Entry]]:
         """Return a function that reads about `size_bytes` of entries, starting with `first`.
 
-        Call the function soon, before the entries are purged; it may run in another thread. It
-        returns at least one entry, or an empty list if the entries have been purged. Any entry
-        except the first may have been replaced by a later write. The function raises
-        CorruptionError if the log is damaged.
+        The function may run in another thread. It returns at least one entry, or an empty list if
+        the entries had already been purged. Any entry except the first may have been replaced by a
+        later write. It raises CorruptionError if the entry is damaged, or has been purged since.
         """
         position = bisect_right(self._sparse_index, first, key=lambda mark: mark.first) - 1
         if position < 0:
@@ -375,8 +338,6 @@ class SegmentedLog:
             size = 0
             offset = mark.offset
             for segment in segments:
-                if not self._fs.exists(segment.path):  # purged, or not created yet
-                    return found
                 try:
                     data = FileView(self._fs, segment.path, self._mark_bytes)
                     for batch in read_batches(data, segment.id, offset):
@@ -385,17 +346,37 @@ class SegmentedLog:
                         size += total_bytes(new_entries)
                         if size >= size_bytes:
                             break
-                except FileNotFoundError:  # purged by the writer thread in the meantime
-                    return []
+                except FileNotFoundError:  # lost, purged in the meantime, or not created yet
+                    break
                 if size >= size_bytes:
                     break
                 offset = SEGMENT_HEADER_BYTES
-            # After a damaged batch, reading continues with the next segment and skips entries.
+            # Damaged batches have been skipped.
             if not any(entry.index == first for entry in found):
                 raise self._unreadable(first)
             return found
 
         return read
+
+    def find_segment(self, index: int) -> int:
+        """Return the number of the segment that has entry `index`, or 0 if it has been purged."""
+        position = bisect_right(self._sparse_index, index, key=lambda mark: mark.first) - 1
+        return self._sparse_index[position].segment if position >= 0 else 0
+
+    def list_durable(self, is_writing: bool) -> list[tuple[Segment, int]]:
+        """Return the segments with their durable sizes. The last batch may still be written."""
+        sizes = [(segment, segment.size_bytes) for segment in self._segments]
+        if is_writing and sizes:
+            sizes[-1] = (sizes[-1][0], self._last_batch)
+        return [(segment, size) for segment, size in sizes if size > SEGMENT_HEADER_BYTES]
+
+    @property
+    def end(self) -> LogEnd:
+        """The position after the last batch with entries. It is durable unless it is written."""
+        for segment in reversed(self._segments):
+            if segment.entries_end:
+                return LogEnd(segment.number, segment.entries_end, self._last_index)
+        return LogEnd()
 
     @property
     def size_bytes(self) -> int:
@@ -458,16 +439,18 @@ class SegmentedLog:
             self._end = SEGMENT_HEADER_BYTES
             header = segment_header(self.number, segment_id, self._previous_crc)
             path = f"{self._directory}/{self.number:08d}-{segment_id.hex()}{_SUFFIX}"
-            self._segments.append(_Segment(self.number, segment_id, path))
+            self._segments.append(Segment(self.number, segment_id, path))
         segment = self._segments[-1]
+        offset = self._last_batch = self._end
+        segment.size_bytes = end = find_batch_end(offset, entries)
         if entries:
             if self._needs_mark(entries[0].index):
-                self._mark(entries[0].index, self.number, self._end)
+                self._mark(entries[0].index, self.number, offset)
+            segment.entries_end = end
             self._last_index = entries[-1].index
             if entries[-1].index > segment.last_index:  # faster than `max`
                 segment.last_index = entries[-1].index
-        offset = self._end
-        segment.size_bytes = self._end = find_batch_end(offset, entries)
+        self._end = end
 
         def write() -> None:
             # A lagging follower's batch has many megabytes. Encoding it would pause the reactor.

@@ -6,7 +6,7 @@ Reading stops at the first invalid position. There are three cases:
 
 - A valid batch header follows. The damaged part was durable: CORRUPT.
 - The damage is in the last batch, and a crash before the fsync explains it: the file ends early, or
-  whole sectors are zeros. The batch was never acknowledged: TORN.
+  whole sectors are zeros. Unless the disk has lost synced data, it was never acknowledged: TORN.
 - The damage is in the last batch but takes any other form. The batch may have been acknowledged:
   UNCERTAIN.
 """
@@ -22,11 +22,11 @@ from raftd.raft.messages import Entry
 from raftd.storage.segment_format import (
     BATCH_HEADER_BYTES,
     BLOCK_BYTES,
-    ID_BYTES,
     SEGMENT_HEADER_BYTES,
     ForeignSegment,
     ScanError,
     SegmentData,
+    find_batch_header,
     read_batch,
     read_batch_header,
     read_segment_header,
@@ -48,7 +48,9 @@ class Scan(NamedTuple):
 
     `chain` and `end` are the running CRC and the offset at the end of the valid data. `last_batch`
     is the offset of the last valid batch. `marks` is the sparse index: (first index, offset) of a
-    batch every `mark_bytes`, and of each batch that replaces entries.
+    batch every `mark_bytes`, and of each batch that replaces entries. `entries_end` is the offset
+    after the last valid batch with entries, and `next_batch` the offset of the first valid batch
+    header after the damage. Both are 0 if there is no such batch.
     """
 
     chain: int
@@ -58,6 +60,8 @@ class Scan(NamedTuple):
     reason: str
     last_batch: int
     marks: list[tuple[int, int]]
+    entries_end: int
+    next_batch: int = 0
 
 
 def scan_segment(
@@ -68,19 +72,24 @@ def scan_segment(
     is_newest: bool,
     on_batch: Callable[[list[Entry]], None] = lambda batch: None,
     mark_bytes: int = LIMITS.log_mark_bytes,
+    start: int = 0,
 ) -> Scan:
     """Read a segment, and pass the entries of each valid batch that has any to `on_batch`.
 
     `chain` is the last CRC of the previous segment, or None for the oldest segment. Damage is
     classified as if this were the last segment. In earlier segments, the caller treats all damage
-    as corruption.
+    as corruption. To continue after damage, pass the previous scan's `next_batch` as `start`.
     """
     is_preallocated = is_newest and len(data) % SECTOR_BYTES == 0
-    offset = last_batch = last_index = 0
+    offset = last_batch = start
+    last_index = entries_end = 0
     marks: list[tuple[int, int]] = []
     try:
-        chain = read_segment_header(data, number, segment_id, chain)
-        offset = SEGMENT_HEADER_BYTES
+        if start and (header := read_batch_header(data, segment_id, start)):
+            chain = header[2]
+        else:
+            chain = read_segment_header(data, number, segment_id, chain)
+            offset = SEGMENT_HEADER_BYTES
         while not _is_end(data, offset, is_preallocated):
             batch, chain, end = read_batch(data, segment_id, offset, chain)
             if batch:
@@ -89,17 +98,20 @@ def scan_segment(
                 replaces = min_index < batch[0].index or min_index <= last_index
                 if not marks or offset - marks[-1][1] >= mark_bytes or replaces:
                     marks.append((min_index, offset))
-                last_index = batch[-1].index
+                last_index, entries_end = batch[-1].index, end
                 on_batch(batch)
             last_batch, offset = offset, end
     except ScanError as error:
-        damage = (
-            Damage.FOREIGN
-            if isinstance(error, ForeignSegment)
-            else _classify_damage(data, segment_id, offset, error, is_preallocated)
-        )
-        return Scan(chain or 0, offset, damage, error.first, error.reason, last_batch, marks)
-    return Scan(chain, offset, Damage.NONE, offset, "", last_batch, marks)
+        next_batch = 0
+        if isinstance(error, ForeignSegment):
+            damage = Damage.FOREIGN
+        elif next_batch := find_batch_header(data, segment_id, offset + 1):
+            damage = Damage.CORRUPT
+        else:
+            damage = _classify_damage(data, segment_id, offset, error, is_preallocated)
+        problem = (damage, error.first, error.reason)
+        return Scan(chain or 0, offset, *problem, last_batch, marks, entries_end, next_batch)
+    return Scan(chain, offset, Damage.NONE, offset, "", last_batch, marks, entries_end)
 
 
 def _is_end(data: SegmentData, offset: int, is_preallocated: bool) -> bool:
@@ -130,24 +142,10 @@ def _zero_sectors(data: bytes, base: int, first: int, last: int) -> list[tuple[i
     return found
 
 
-def _has_batch_header(data: SegmentData, segment_id: bytes, offset: int) -> bool:
-    """Return whether a valid batch header begins at or after `offset`."""
-    for start in range(offset, len(data), BLOCK_BYTES):
-        block = data[start : start + BLOCK_BYTES + ID_BYTES - 1]
-        found = block.find(segment_id)
-        while found != -1:
-            if read_batch_header(data, segment_id, start + found) is not None:
-                return True
-            found = block.find(segment_id, found + 1)
-    return False
-
-
 def _classify_damage(
     data: SegmentData, segment_id: bytes, offset: int, error: ScanError, is_preallocated: bool
 ) -> Damage:
-    """Classify the damage in the batch at `offset` as CORRUPT, TORN or UNCERTAIN."""
-    if _has_batch_header(data, segment_id, offset + 1):
-        return Damage.CORRUPT
+    """Classify the damage in the last batch, at `offset`, as TORN or UNCERTAIN."""
     header = read_batch_header(data, segment_id, offset) if offset else None
     if header is not None:
         end = header[0]

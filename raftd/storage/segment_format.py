@@ -41,6 +41,8 @@ _CRC = struct.Struct("<I")
 SEGMENT_HEADER_BYTES = _SEGMENT.size + _CRC.size
 BATCH_HEADER_BYTES = _BATCH.size + _CRC.size
 _RECORD_HEADER_BYTES = _RECORD.size + _CRC.size
+#: A batch with an entry is larger than this.
+MIN_ENTRIES_BYTES = BATCH_HEADER_BYTES + _RECORD_HEADER_BYTES
 _ENTRY = 1
 _MASKED = 1
 #: Any sector that contains at most one set bit contains this many zeros in a row.
@@ -157,14 +159,27 @@ def _mask(data: bytes, segment_id: bytes) -> bytes:
 def read_batches(
     data: SegmentData, segment_id: bytes, offset: int = SEGMENT_HEADER_BYTES
 ) -> Iterator[list[Entry]]:
-    """Yield the entries of each valid batch starting at `offset`."""
-    while (header := read_batch_header(data, segment_id, offset)) is not None:
-        _, _, chain, _, _ = header
+    """Yield the entries of each valid batch starting at `offset`. Damaged batches are skipped."""
+    while offset:
+        header = read_batch_header(data, segment_id, offset)
         try:
-            batch, _, offset = read_batch(data, segment_id, offset, chain)
+            batch, _, offset = read_batch(data, segment_id, offset, header[2] if header else 0)
         except ScanError:
-            return
-        yield batch
+            offset = find_batch_header(data, segment_id, offset + 1)
+        else:
+            yield batch
+
+
+def find_batch_header(data: SegmentData, segment_id: bytes, offset: int) -> int:
+    """Return the position of the first valid batch header at or after `offset`, or 0."""
+    for start in range(offset, len(data), BLOCK_BYTES):
+        block = data[start : start + BLOCK_BYTES + ID_BYTES - 1]
+        found = block.find(segment_id)
+        while found != -1:
+            if read_batch_header(data, segment_id, start + found) is not None:
+                return start + found
+            found = block.find(segment_id, found + 1)
+    return 0
 
 
 def read_segment_header(

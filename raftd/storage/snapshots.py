@@ -20,8 +20,9 @@ import errno
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import partial
 from itertools import accumulate, chain
-from typing import Annotated, NoReturn, Protocol, TypeVar
+from typing import Annotated, NamedTuple, NoReturn, Protocol, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -29,10 +30,11 @@ import msgspec
 from raftd.errors import ADVICE, UNDECODABLE, CorruptionError
 from raftd.limits import LIMITS, MAX_FRAME_BYTES
 from raftd.raft.messages import Configuration, Snapshot
-from raftd.raft.ready import Base
+from raftd.raft.ready import NO_BASE, Base
 from raftd.schema.levels import Since
 from raftd.storage.bodies import BodyFile, BodyFiles, body_path, is_intact, read_padded
 from raftd.storage.disk_worker import Worker, run_operation
+from raftd.storage.file_check import FileCheck
 from raftd.storage.filesystem import FileSystem, list_by_number, remove_if_exists
 
 _T = TypeVar("_T")
@@ -121,21 +123,22 @@ def _limit_size(max_bytes: int, parts: Iterable[bytes]) -> Iterator[bytes]:
 class SnapshotReader:
     """Reads a snapshot file sequentially. Raises CorruptionError if the file is damaged."""
 
-    def __init__(self, fs: FileSystem, path: str) -> None:
+    def __init__(self, fs: FileSystem, path: str, is_cached: bool = True) -> None:
         self._fs = fs
         self._path = path
-        head = fs.read_at(path, 0, _HEADER.size)
+        self._read = partial(fs.read_at if is_cached else fs.read_uncached, path)
+        head = self._read(0, _HEADER.size)
         if len(head) < _HEADER.size:
             self._raise_damaged(0)
         magic, version, length = _HEADER.unpack(head)
+        rest = self._read(len(head), min(length, MAX_FRAME_BYTES) + _CRC.size)
+        self._crc = crc32(rest[:length], crc32(head))
         if magic == _MAGIC and version not in (FORMAT, FORMAT_WITH_BODIES):
             raise CorruptionError(
                 f"{path}: unsupported snapshot format {version} "
                 f"(supported: {FORMAT} and {FORMAT_WITH_BODIES})",
                 "Nothing was changed",
             )
-        rest = fs.read_at(path, len(head), min(length, MAX_FRAME_BYTES) + _CRC.size)
-        self._crc = crc32(rest[:length], crc32(head))
         if magic != _MAGIC or rest[length:] != _CRC.pack(self._crc):
             self._raise_damaged(0)
         try:
@@ -153,15 +156,12 @@ class SnapshotReader:
         """Yield all pieces. They are intact if iteration completes without an exception."""
         while True:
             offset = self._offset
-            head = self._fs.read_at(self._path, offset, _PIECE.size)
+            head = self._read(offset, _PIECE.size)
             if len(head) < _PIECE.size:
                 self._raise_damaged(offset)
             length, crc = _PIECE.unpack(head)
-            piece = (
-                self._fs.read_at(self._path, offset + _PIECE.size, length)
-                if 0 < length <= MAX_FRAME_BYTES
-                else b""
-            )
+            is_valid_length = 0 < length <= MAX_FRAME_BYTES
+            piece = self._read(offset + _PIECE.size, length) if is_valid_length else b""
             self._crc = crc32(piece, crc32(_CRC.pack(length), self._crc))
             if crc != self._crc or len(piece) != length:
                 self._raise_damaged(offset)
@@ -170,12 +170,17 @@ class SnapshotReader:
                 return
             yield piece
 
-    def verify(self) -> Snapshot:
-        """Read and verify the whole file, but not its body files."""
+    def verify_in_steps(self) -> Iterator[int]:
+        """Read and verify the whole file, and yield the offset after each piece."""
         for _ in self.pieces():
-            pass
+            yield self._offset
         if self._offset != self._fs.size(self._path):
             self._raise_damaged(self._offset)
+
+    def verify(self) -> Snapshot:
+        """Read and verify the whole file, but not its body files."""
+        for _ in self.verify_in_steps():
+            pass
         size_bytes = self._offset + self.meta.body_bytes
         return Snapshot(self.meta.index, self.meta.term, size_bytes, self._crc)
 
@@ -183,6 +188,48 @@ class SnapshotReader:
 def snapshot_path(directory: str, snapshot: Snapshot | Meta) -> str:
     """Return the path of a snapshot file."""
     return f"{directory}/{snapshot.index:016d}-{snapshot.term}{SUFFIX}"
+
+
+class FoundSnapshot(NamedTuple):
+    """The newest intact snapshot, if any, and the problem and index of a newer, damaged one."""
+
+    snapshot: Snapshot | None = None
+    meta: Meta | None = None
+    damage: CorruptionError | None = None
+    damaged_index: int = 0
+
+    @property
+    def base(self) -> Base:
+        """The last entry of the intact snapshot."""
+        return self.meta.base if self.meta is not None else NO_BASE
+
+
+def find_newest(fs: FileSystem, directory: str) -> FoundSnapshot:
+    """Find and verify the newest intact snapshot. Raises CorruptionError if it was renamed.
+
+    Body files are not read, because that could take hours.
+    """
+    found = FoundSnapshot()
+    for name in reversed(list_by_number(fs, directory)):
+        if not name.endswith(SUFFIX):
+            continue
+        path, index = f"{directory}/{name}", name.partition("-")[0]
+        try:
+            reader = SnapshotReader(fs, path)
+            snapshot = reader.verify()
+        except CorruptionError as damage:
+            if not index.isdigit():
+                raise
+            if found.damage is None:
+                found = FoundSnapshot(damage=damage, damaged_index=int(index))
+            continue
+        if path != snapshot_path(directory, snapshot):
+            raise CorruptionError(
+                f"{path}: wrong file name for the snapshot of entry {snapshot.index}",
+                "Nothing was changed",
+            )
+        return found._replace(snapshot=snapshot, meta=reader.meta)
+    return found
 
 
 Done = Callable[[BaseException | None], None]
@@ -202,7 +249,8 @@ class SnapshotWriter(Protocol):
 class Snapshots:
     """The directory `snap/`.
 
-    `fail` is called on the first disk error and must terminate the process (R17).
+    `fail` is called if a write fails, and must terminate the process (R17). `on_damage` is called
+    with the problem of a damaged snapshot.
     """
 
     def __init__(
@@ -213,12 +261,16 @@ class Snapshots:
         snapshot_writer: SnapshotWriter,
         worker: Worker,
         fail: Callable[[BaseException], None],
+        on_damage: Callable[[str], None],
         chunk_bytes: int = LIMITS.snapshot_chunk_bytes,
     ) -> None:
         self.directory = directory
         #: The newest snapshot and its metadata.
         self.newest: Snapshot | None = None
         self.meta: Meta | None = None
+        #: The snapshots on disk whose files are damaged. They are not sent.
+        self.damaged: set[Snapshot] = set()
+        self._on_damage = on_damage
         self._fs = fs
         self._snapshot_writer = snapshot_writer
         self._worker = worker
@@ -229,8 +281,8 @@ class Snapshots:
         self._parts: dict[Snapshot, SnapshotParts] = {}
         # The body files of the snapshot that is being written.
         self._taken_files: tuple[BodyFile, ...] = ()
-        # The numbers of the body files that have been verified and are being sent.
-        self._verified: set[int] = set()
+        # The snapshots, and the numbers of the body files, that are verified and being sent.
+        self._verified: set[Snapshot | int] = set()
         # Number of operations in progress on the snapshot writer and the worker.
         self._pending_operations = 0
 
@@ -238,24 +290,6 @@ class Snapshots:
         return snapshot_path(self.directory, snapshot)
 
     # -- opening ------------------------------------------------------------------------------
-
-    def recover(self) -> Meta | None:
-        """Find and verify the newest snapshot. Raises CorruptionError. No file is changed.
-
-        Body files are not read, because that could take hours.
-        """
-        names = [name for name in list_by_number(self._fs, self.directory) if name.endswith(SUFFIX)]
-        if not names:
-            return None
-        path = f"{self.directory}/{names[-1]}"
-        reader = SnapshotReader(self._fs, path)
-        if path != snapshot_path(self.directory, reader.meta):
-            raise CorruptionError(
-                f"{path}: wrong file name for the snapshot of entry {reader.meta.index}",
-                "Nothing was changed",
-            )
-        self.add(reader.verify(), reader.meta)
-        return self.meta
 
     def clean(self) -> None:
         """Remove old, incomplete and temporary files left by earlier processes."""
@@ -283,9 +317,10 @@ class Snapshots:
         """Write a snapshot of the current state, with a maximum size of `max_bytes`.
 
         `done` is called with the snapshot once the file is durable and verified, or with None and
-        an error message. After an error, the log still has all entries.
+        an error message. After an error, the log still has all entries. A snapshot with the same
+        index is replaced atomically.
         """
-        assert self.newest is None or meta.index > self.newest.index, "a file is never replaced"
+        assert self.newest is None or meta.index >= self.newest.index, "snapshots advance (I9)"
         path = f"{self.directory}/{_TAKEN}"
         self._taken_files = meta.body_files
 
@@ -318,10 +353,17 @@ class Snapshots:
 
     def add(self, snapshot: Snapshot, meta: Meta) -> None:
         """Record that the files of a snapshot are durable."""
+        self._forget([other for other in self._parts if other.index == snapshot.index])
         self._parts[snapshot] = SnapshotParts(snapshot, meta)
         # A newer snapshot from the leader may have been installed while this one was written.
-        if self.newest is None or self.newest.index < meta.index:
+        if self.newest is None or self.newest.index <= meta.index:
             self.newest, self.meta = snapshot, meta
+
+    def _forget(self, snapshots: Iterable[Snapshot]) -> None:
+        for snapshot in snapshots:
+            del self._parts[snapshot]
+            self.damaged.discard(snapshot)
+            self._verified.discard(snapshot)
 
     @property
     def state_bytes(self) -> int:
@@ -331,7 +373,7 @@ class Snapshots:
     def remove_older(
         self, in_use: Collection[Snapshot], files_in_use: Iterable[int], done: Callable[[], None]
     ) -> None:
-        """Remove all snapshots except the newest and those in use, then call `done`.
+        """Remove all snapshots except the newest and the intact ones in use, then call `done`.
 
         Also remove the body files that no remaining snapshot needs, except `files_in_use`.
         """
@@ -339,10 +381,10 @@ class Snapshots:
         older = [
             snapshot
             for snapshot in self._parts
-            if snapshot.index < newest_index and snapshot not in in_use
+            if snapshot.index < newest_index
+            and (snapshot not in in_use or snapshot in self.damaged)
         ]
-        for snapshot in older:
-            del self._parts[snapshot]
+        self._forget(older)
         needed = chain(self._taken_files, *(parts.body_files for parts in self._parts.values()))
         remove_bodies = self._bodies.drop_unused({*files_in_use, *(file.number for file in needed)})
 
@@ -367,6 +409,33 @@ class Snapshots:
         self._pending_operations += 1
         run_operation(self._worker, operation, finished, self._fail)
 
+    # -- verification -------------------------------------------------------------------------
+
+    def list_checks(self) -> list[FileCheck]:
+        """Return a check of each snapshot file, which reads from the disk."""
+        return [self._create_check(snapshot, is_cached=False) for snapshot in self._parts]
+
+    def _create_check(self, snapshot: Snapshot, is_cached: bool) -> FileCheck:
+        path, parts = self._path(snapshot), self._parts[snapshot]
+
+        def verify() -> Iterator[int]:
+            yield from SnapshotReader(self._fs, path, is_cached).verify_in_steps()
+
+        def is_in_use() -> bool:
+            return self._parts.get(snapshot) is parts
+
+        def on_damage(problem: str) -> None:
+            if snapshot not in self.damaged:
+                self.damaged.add(snapshot)
+                self._on_damage(problem)
+
+        return FileCheck(path, parts.state_bytes, verify, self._worker, is_in_use, on_damage)
+
+    def verify(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
+        """Read the file of a snapshot that is about to be sent, then call `done`."""
+        self._verified.add(snapshot)
+        self._create_check(snapshot, is_cached=True).advance(snapshot.size_bytes, lambda _: done())
+
     # -- reads for followers and backups ------------------------------------------------------
 
     def fetch(
@@ -378,22 +447,34 @@ class Snapshots:
     ) -> None:
         """Read a chunk and call `done` with it. A chunk does not extend beyond its file.
 
-        The chunk is empty if the snapshot has been removed, after a temporary error, and for a
-        damaged body file unless `includes_damaged` is true. Each body file is verified before it is
-        sent, so that this node repairs its own damage.
+        The chunk is empty if the snapshot is removed or damaged, after a temporary error, and for a
+        damaged body file unless `includes_damaged` is true. A file is verified each time before it
+        is sent, so that this node repairs its own damage.
         """
         parts = self._parts.get(snapshot)
-        file, start = parts.find(offset) if parts is not None else (None, 0)
+        if parts is None or snapshot in self.damaged:
+            self._run(bytes, done)
+            return
+        file, start = parts.find(offset)
         if file is not None:
             self._fetch_bodies(file, offset - start, done, includes_damaged)
             return
-        path = self._path(snapshot)
+        if snapshot not in self._verified:
+            self.verify(snapshot, lambda: None)  # the worker finishes this before the read
+        size = min(self._chunk_bytes, parts.state_bytes - offset)
 
         def read() -> bytes:
-            is_kept = parts is not None and self._fs.exists(path)
-            return self._fs.read_at(path, offset, self._chunk_bytes) if is_kept else b""
+            try:
+                return read_padded(self._fs.read_at, self._path(snapshot), offset, size)
+            except (OSError, MemoryError):  # the receiver asks again
+                return b""
 
-        self._run(read, done)
+        def finished(chunk: bytes) -> None:
+            if offset + size >= parts.state_bytes:
+                self._verified.discard(snapshot)
+            done(b"" if snapshot in self.damaged else chunk)
+
+        self._run(read, finished)
 
     def _fetch_bodies(
         self, file: BodyFile, offset: int, done: Callable[[bytes], None], includes_damaged: bool

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
@@ -22,15 +23,21 @@ from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import ENTRY_OVERHEAD_BYTES, Entry, Snapshot, total_bytes
 from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.storage.bodies import BodyFiles
-from raftd.storage.consistency import describe_removed_tail, find_voters, recover_log
+from raftd.storage.consistency import (
+    describe_removed_tail,
+    describe_unknown_end,
+    find_voters,
+    recover_log,
+)
 from raftd.storage.directory_owner import check_owner, check_snapshot
 from raftd.storage.disk_worker import Worker, run_operation
+from raftd.storage.file_check import FileCheck, describe_damage
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.incoming_snapshot import IncomingSnapshot
-from raftd.storage.log import SCARCE_BYTES, RecoveredLog, SegmentedLog
-from raftd.storage.log_damage import Damage
+from raftd.storage.log import SCARCE_BYTES, Segment, SegmentedLog
+from raftd.storage.recovered_log import RecoveredLog
 from raftd.storage.segment_format import new_id
-from raftd.storage.snapshots import Meta, Snapshots, SnapshotWriter
+from raftd.storage.snapshots import Meta, Snapshots, SnapshotWriter, find_newest
 from raftd.storage.vote import Identity, VoteFile
 
 #: Maximum size of a write that may run in the reactor thread. Handing such a write to another
@@ -44,6 +51,9 @@ _MEASURED_FREE_BYTES = 128 << 20
 #: Time in milliseconds after which an idle log is sealed. A seal distinguishes damage in the last
 #: batch from a torn write.
 SEAL_IDLE_MS = 50
+#: Time in milliseconds after a batch within which the vote file records the end of the log. A log
+#: that ends before the recorded position has lost data, however much it resembles a torn write.
+RECORD_END_MS = 1_000
 
 Done = Callable[[], None]
 
@@ -96,10 +106,17 @@ class Store:
         snap, chunk_bytes = f"{directory}/snap", limits.snapshot_chunk_bytes
         bodies = BodyFiles(fs, f"{directory}/bodies", random, reader, body_reader or reader, fail)
         self.bodies = bodies
-        self.snapshots = Snapshots(fs, snap, bodies, snapshot_writer, reader, fail, chunk_bytes)
+        #: The problems of the snapshots and segments that were found damaged. The owner of the
+        #: store removes them, and replaces the files by taking a snapshot.
+        self.new_damage: list[str] = []
+        self.snapshots = Snapshots(
+            fs, snap, bodies, snapshot_writer, reader, fail, self.new_damage.append, chunk_bytes
+        )
         self.incoming = IncomingSnapshot(fs, snap, bodies, reader, fail, chunk_bytes)
         #: The latest identity, possibly not yet written. Holds the expected owner until `open`.
         self.identity = owner
+        #: The index and term of a committed entry, which are recorded with the end of the log.
+        self.committed = (0, 0)
         #: Number of batches since startup. Each is one write and one fdatasync.
         self.batches_written = 0
         #: Duration of these writes, in seconds.
@@ -128,6 +145,9 @@ class Store:
         self._is_last_batch_sealed = True
         self._last_batch_s = 0.0
         self._seal_call: Any = None
+        self._record_call: Any = None
+        # The numbers of the damaged segments, including those that have been purged since.
+        self._damaged_segments: set[int] = set()
 
     def _new_id(self) -> bytes:
         return new_id(self._random)
@@ -172,11 +192,12 @@ class Store:
 
     def _recover(self, identity: Identity) -> Opened:
         check_owner(self.directory, identity, self.identity)
-        meta = self.snapshots.recover()
-        if meta is not None:
+        found = find_newest(self._fs, self.snapshots.directory)
+        meta, base = found.meta, found.base
+        if found.snapshot is not None and meta is not None:
             check_snapshot(self.directory, meta, identity)
-        base = meta.base if meta is not None else NO_BASE
-        recovered = recover_log(self._fs, self.directory, identity, base, self._log)
+            self.snapshots.add(found.snapshot, meta)
+        recovered = recover_log(self._fs, self.directory, identity, found, self._log)
         is_only_voter = find_voters(identity, meta, recovered.config_entries) == {identity.node}
         text = (
             f"read {max(0, recovered.last_index - base.index)} log entries "
@@ -186,6 +207,8 @@ class Store:
         notes = [Note(text)]
         if base.index:
             notes.append(Note(f"found a snapshot of the state at entry {base.index}"))
+        if found.damage is not None:
+            notes.append(Note(f"{found.damage.problem}; read its entries from the log", True))
         self._vote.repair(identity)
         # `log/` is missing if the first startup was interrupted. It must not be created until the
         # vote file is durable.
@@ -193,27 +216,34 @@ class Store:
         self.incoming.recover()
         self.snapshots.clean()
         self.bodies.clean(meta.body_files if meta else (), self.incoming.body_files)
-        tail = recovered.tail
-        if tail is not None:
-            if tail.damage is Damage.UNCERTAIN and not is_only_voter:
-                identity = replace(identity, uncertain=True)
-                self._vote.write(identity)  # before the tail is removed
-            is_only_copy = tail.damage is Damage.UNCERTAIN and is_only_voter
+        if recovered.is_uncertain and not is_only_voter:
+            identity = replace(identity, uncertain=True)
+            self._vote.write(identity)  # before the tail is removed
+        if (tail := recovered.tail) is not None:
+            is_only_copy = recovered.is_uncertain and is_only_voter
             copy_name = self._log.truncate_tail(tail, needs_copy=is_only_copy)
             notes.append(describe_removed_tail(tail, copy_name, is_only_voter))
+        if recovered.is_end_unknown:
+            notes.append(Note(describe_unknown_end(recovered), is_warning=True))
         self._log.sync_recovered()
         first = identity.first_segment
         if not recovered.contains_base:
             first = self._log.end_segment()  # R29: the snapshot replaces the log
             recovered = RecoveredLog(base, 0)
+        remove = self._log.drop(first)
         self.identity = replace(
             identity,
             incarnation=identity.incarnation + 1,
             segment=self._log.number,
             first_segment=first,
+            snapshot_index=base.index,
+            log_end=self._log.end,
         )
         self._vote.write(self.identity)
-        self._log.drop(first)()
+        remove()
+        self.committed = identity.committed
+        for number, problem in recovered.damaged.items():
+            self._segment_damaged(number, problem)
         entries = list(recovered.newest_entries)
         return Opened(
             self.identity, base, entries, notes, recovered.term_starts, recovered.config_entries
@@ -242,11 +272,57 @@ class Store:
         """The size at which a log segment is closed. The last batch may exceed this limit."""
         return self._log.segment_bytes
 
+    # -- damage -------------------------------------------------------------------------------
+
+    @property
+    def damaged_segments(self) -> set[int]:
+        """The numbers of the damaged segments that have not been purged."""
+        return {n for n in self._damaged_segments if n >= self.identity.first_segment}
+
+    def _segment_damaged(self, number: int, problem: str) -> None:
+        if number not in self._damaged_segments:
+            self._damaged_segments.add(number)
+            self.new_damage.append(problem)
+
+    def list_checks(self, block_bytes: int) -> list[FileCheck]:
+        """Return a check of each segment, snapshot and body file."""
+        segments = [self._check_segment(*item) for item in self._log.list_durable(self._is_busy)]
+        return [*segments, *self.snapshots.list_checks(), *self.bodies.list_checks(block_bytes)]
+
+    def _check_segment(self, segment: Segment, size_bytes: int) -> FileCheck:
+        return FileCheck(
+            segment.path,
+            size_bytes,
+            partial(segment.verify, self._fs, size_bytes),
+            self._reader,
+            lambda: segment.number >= self.identity.first_segment,
+            partial(self._segment_damaged, segment.number),
+        )
+
+    def scrub_vote_file(self, done: Callable[[list[str]], None]) -> None:
+        """Repair the vote file, then call `done` with the paths of the slots that were damaged."""
+        paths: list[str] = []
+        self._run_exclusively(lambda: lambda: paths.extend(self._vote.scrub()), lambda: done(paths))
+
     # -- compaction ---------------------------------------------------------------------------
 
-    def fetch_entries(self, first: int, done: Callable[[list[Entry]], None]) -> None:
-        """Read entries from disk, starting at `first`. Replaced entries may be included."""
-        run_operation(self._reader, self._log.reader(first, self._append_bytes), done, self._fail)
+    def fetch_entries(
+        self, first: int, done: Callable[[list[Entry]], None], on_error: Callable[[str], None]
+    ) -> None:
+        """Read entries from disk, starting at `first`. Replaced entries may be included.
+
+        If the read fails, `on_error` is called with the damage, or with "" if it can be repeated.
+        """
+
+        def failed(error: BaseException) -> None:
+            if not (number := self._log.find_segment(first)):
+                done([])  # purged in the meantime
+                return
+            if problem := describe_damage(error, f"{self.directory}/log"):
+                self._segment_damaged(number, problem)
+            on_error(problem)
+
+        run_operation(self._reader, self._log.reader(first, self._append_bytes), done, failed)
 
     def end_segment(self) -> None:
         """End the current log segment so that `purge` can delete it."""
@@ -258,7 +334,7 @@ class Store:
         Return the last deleted index, or 0.
         """
         first, last = self._log.purgeable(index)
-        if not last:
+        if first <= self.identity.first_segment:
             return 0
         remove = self._log.drop(first)
 
@@ -352,7 +428,10 @@ class Store:
             self._write_pending()
 
     def _write_pending(self) -> None:
-        identity, is_identity_changed = self.identity, self._is_identity_changed
+        is_identity_changed = self._is_identity_changed
+        if is_identity_changed:  # no write is in progress, so the whole log is durable
+            self.identity = replace(self.identity, log_end=self._log.end, committed=self.committed)
+        identity = self.identity
         entries, self._entries = self._entries, []
         waiting, self._waiting = self._waiting, []
         self._is_identity_changed = False
@@ -425,7 +504,7 @@ class Store:
         elif self._on_closed is not None:
             self._finish()
 
-    # -- sealing ------------------------------------------------------------------------------
+    # -- proofs of durability -----------------------------------------------------------------
 
     def _batch_written(self, began_s: float) -> None:
         self.batches_written += 1
@@ -434,6 +513,13 @@ class Store:
         self.write_s.observe(self._last_batch_s - began_s)
         if self._seal_call is None and not self._is_closed:
             self._seal_call = self._clock.callLater(SEAL_IDLE_MS / 1000, self._seal_if_idle)
+        if self._record_call is None and not self._is_closed:
+            self._record_call = self._clock.callLater(RECORD_END_MS / 1000, self._record_end)
+
+    def _record_end(self) -> None:
+        self._record_call = None
+        if (self._log.end, self.committed) != (self.identity.log_end, self.identity.committed):
+            self.update_identity(lambda: None)
 
     def _seal_if_idle(self) -> None:
         """Append an empty batch to prove that the previous batch was durable.
@@ -457,11 +543,12 @@ class Store:
     # -- closing ------------------------------------------------------------------------------
 
     def close(self, closed: Done) -> None:
-        """Finish all writes, seal the log and release the lock, then call `closed`."""
+        """Finish all writes, seal the log, record its end and unlock, then call `closed`."""
         self._is_closed = True
-        if self._seal_call is not None:
-            self._seal_call.cancel()
-            self._seal_call = None
+        for call in (self._seal_call, self._record_call):
+            if call is not None:
+                call.cancel()
+        self._seal_call = self._record_call = None
         self._on_closed = closed
         self._start_next()
 
@@ -469,8 +556,10 @@ class Store:
         if not self._is_last_batch_sealed:
             self._seal()
             return
+        self._record_end()
+        if self._is_busy or self._on_closed is None:
+            return  # the end of that write calls this method again
         closed, self._on_closed = self._on_closed, None
         self._log.close()
         self._fs.unlock(f"{self.directory}/lock")
-        if closed is not None:
-            closed()
+        closed()

@@ -14,7 +14,7 @@ import msgspec
 
 from raftd.errors import UNDECODABLE, CorruptionError
 from raftd.raft.messages import Position
-from raftd.storage.filesystem import FileSystem, write_and_sync
+from raftd.storage.filesystem import FileSystem, is_temporary, write_and_sync
 
 _MAGIC = b"raftdvot"
 _FORMAT = 1
@@ -34,6 +34,14 @@ class ClockReadings(msgspec.Struct, frozen=True):
     boot_id: str = ""
 
 
+class LogEnd(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """The position after a durable batch of the log, and the index of the batch's last entry."""
+
+    segment: int = 0
+    offset: int = 0
+    index: int = 0
+
+
 class Identity(msgspec.Struct, frozen=True):
     """The identity and persistent state of a data directory.
 
@@ -42,7 +50,9 @@ class Identity(msgspec.Struct, frozen=True):
     - `term`, `voted_for` and `uncertain` (an uncertain log tail) are Raft's hard state.
     - `incarnation` counts the processes that have used the directory.
     - `segment` is the newest log segment, `first_segment` the oldest that is still needed.
-    - `snapshot_index` is the minimum index of the newest snapshot. A lower index means data loss.
+    - `snapshot_index` is the index of a snapshot that has existed, and `log_end` a position that
+      the log has reached. Recovery must reach both. Otherwise, data has been lost.
+    - `committed` is the index and term of a recently committed entry.
     - `directory_id` is generated randomly for each directory. `cluster_id` is empty until the
       cluster's first entry has been committed.
     - `peers` are the directory ids of other nodes. A node with a new directory id has lost its disk
@@ -75,6 +85,8 @@ class Identity(msgspec.Struct, frozen=True):
     positions: dict[int, Position] = {}
     reports_position: bool = False
     is_retired: bool = False
+    log_end: LogEnd = LogEnd()
+    committed: tuple[int, int] = (0, 0)
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -116,6 +128,7 @@ class VoteFile:
         self._directory = directory
         self._paths = [f"{directory}/{name}" for name in VOTE_FILES]
         self._sequence = 0
+        self._written = Identity()
 
     def read(self) -> Identity | None:
         """Return the newest complete record, or None. The files are not changed."""
@@ -149,6 +162,21 @@ class VoteFile:
     def write(self, identity: Identity) -> None:
         """Write both slots durably. After an OSError the process must exit (R17)."""
         self._sequence += 1
+        self._written = identity
         record = encode_slot(self._sequence, identity)
         for path in self._paths:
             write_and_sync(self._fs, path, 0, record)
+
+    def scrub(self) -> list[str]:
+        """Rewrite the slots that differ from the last `write`, and return their paths."""
+        record, damaged = encode_slot(self._sequence, self._written), []
+        for path in self._paths:
+            try:
+                is_intact = self._fs.read_uncached(path, 0, len(record)) == record
+            except OSError as error:
+                is_intact = is_temporary(error)
+            if not is_intact:
+                damaged.append(path)
+                write_and_sync(self._fs, path, 0, record)
+                self._fs.sync_directory(self._directory)
+        return damaged

@@ -139,6 +139,18 @@ class BodyReply(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
     body: bytes
 
 
+class FileCheckRequest(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):
+    """Ask the leader to scrub its files, because the sender is about to give up its own."""
+
+    since = 10
+
+
+class FileCheckReply(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False):
+    """The leader has scrubbed its files, and needs no copy that the receiver has."""
+
+    since = 10
+
+
 class _ToLeader(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
     pass
 
@@ -180,6 +192,8 @@ PeerMessage = (
     | PeerStatusReply
     | BodyRequest
     | BodyReply
+    | FileCheckRequest
+    | FileCheckReply
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from raftd.errors import CorruptionError
 from raftd.limits import SECTOR_BYTES, Limits
 from raftd.raft.membership import encode
 from raftd.raft.messages import Configuration, Entry, EntryKind
@@ -72,7 +71,7 @@ def test_entries_are_fetched_while_a_new_segment_is_being_created():
     machine.worker.hold = True
     machine.write([entry(2)])
     fetched: list[Entry] = []
-    machine.store.fetch_entries(1, fetched.extend)
+    machine.store.fetch_entries(1, fetched.extend, pytest.fail)
     assert fetched == [entry(1)]
 
 
@@ -82,8 +81,9 @@ def test_entry_that_is_damaged_after_recovery_is_not_fetched():
     machine.write([entry(1), entry(2)])
     machine.power_cycle()
     machine.corrupt_last_batch(2)
-    machine.store.fetch_entries(1, pytest.fail)
-    assert [type(error) for error in machine.failures] == [CorruptionError]
+    problems: list[str] = []
+    machine.store.fetch_entries(1, pytest.fail, problems.append)
+    assert "cannot read entry 1" in problems[0]
 
 
 def test_later_batch_is_found_at_any_distance_from_the_damage():

@@ -17,7 +17,7 @@ from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.log import parse_name
 from raftd.storage.log_damage import Damage, scan_segment
 from raftd.storage.segment_format import SEGMENT_HEADER_BYTES, encode_batch
-from raftd.storage.vote import Identity
+from raftd.storage.vote import VOTE_FILES, Identity
 from tests.storage.harness import (
     DATA,
     ID,
@@ -300,7 +300,7 @@ def test_sealed_segment_without_its_last_sector_has_an_uncertain_tail(size):
     machine.start()
     for index in range(1, 6):
         machine.write([entry(index, data=b"x" * size)])
-    machine.store.close(lambda: None)
+    machine.clock.advance(0.05)  # the log is sealed, but its end is not recorded yet
     machine.disk.crash()
     data = machine.disk.files[machine.segment()].cached
     last = (len(data) - 1) // SECTOR_BYTES * SECTOR_BYTES
@@ -441,7 +441,7 @@ def test_torn_tail_is_removed_and_copied():
     opened = machine.start()
     assert [item.index for item in opened.entries] == [1]
     assert not opened.identity.uncertain
-    assert "before it was acknowledged" in opened.notes[1].text
+    assert "unless the disk has lost data" in opened.notes[1].text
     assert any(".torn-at-" in name for name in machine.disk.names(f"{DATA}/log"))
     machine.write([entry(2)])
     assert [item.index for item in machine.power_cycle().entries] == [1, 2]
@@ -497,7 +497,8 @@ def test_idle_log_is_sealed_once():
     syncs = machine.disk.syncs
     for _ in range(20):
         machine.clock.advance(0.05)
-    assert machine.disk.syncs == syncs + 1
+    machine.clock.pump([1] * 5)
+    assert machine.disk.syncs == syncs + 1 + len(VOTE_FILES)  # the seal, and the log's end
 
 
 def test_data_directory_is_locked():
@@ -598,7 +599,7 @@ def test_foreign_segment_is_rejected_and_not_changed():
     machine.disk.files[path].cached[:] = good
     later = path.replace("00000001", "00000007")
     machine.disk.files[later] = machine.disk.files.pop(path)
-    refused("segment 1 is missing before")
+    refused("does not match the file name")
     other = path[: -len(".log") - 2] + "00.log"
     machine.disk.files[other] = machine.disk.files.pop(later)
     refused("does not match the file name")

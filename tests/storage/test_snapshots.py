@@ -189,7 +189,9 @@ def test_copy_of_a_torn_tail_is_deleted_with_its_segment():
 def fetched(machine: Machine, first: int) -> list[tuple[int, int]]:
     found: list[tuple[int, int]] = []
     machine.store.fetch_entries(
-        first, lambda entries: found.extend((item.index, item.term) for item in entries)
+        first,
+        lambda entries: found.extend((item.index, item.term) for item in entries),
+        pytest.fail,
     )
     return found
 
@@ -289,14 +291,16 @@ def test_entries_for_a_follower_have_a_size_limit():
 
 @pytest.mark.parametrize("segment_bytes", [1_000, 1 << 20])
 @pytest.mark.parametrize("append_bytes", [1, 1 << 20])
-def test_unreadable_durable_entry_is_fatal(segment_bytes, append_bytes):
+def test_unreadable_durable_entry_is_reported(segment_bytes, append_bytes):
     machine = Machine(limits=Limits(segment_bytes=segment_bytes, append_bytes=append_bytes))
     machine.start()
     machine.write([entry(1, data=b"y" * 3_000)])
     machine.write([entry(2)])
     machine.disk.files[machine.segment(0)].cached[1_000] ^= 1
-    assert fetched(machine, 1) == []
-    assert "cannot read entry" in str(machine.failures[0])
+    problems: list[str] = []
+    machine.store.fetch_entries(1, pytest.fail, problems.append)
+    assert "cannot read entry" in problems[0]
+    assert (machine.store.new_damage, machine.store.damaged_segments) == (problems, {1})
 
 
 def test_snapshot_for_a_follower_is_read_in_chunks():

@@ -39,7 +39,7 @@ _INCOMPLETE_STATUS = 3
 @click.option(
     "--drop-damaged-jobs",
     is_flag=True,
-    help="With --directory, leave out the jobs whose bodies are damaged.",
+    help="With --directory, leave out jobs with damaged bodies, and the log from any damage on.",
 )
 @passphrase_option
 def backup(

@@ -1,4 +1,4 @@
-"""`raftd scrub`: make all members check and repair their body files now."""
+"""`raftd scrub`: make all members check and repair their files now."""
 
 from __future__ import annotations
 
@@ -76,14 +76,15 @@ class _Member:
         return check_reply(reply, ScrubStatus)
 
 
-@click.command(short_help="Check and repair the body files of all nodes.")
+@click.command(short_help="Check and repair the files of all nodes.")
 @admin_options(60.0)
 @json_rows("array")
 def scrub(cluster: ClusterClient, form: JsonFormat | None) -> None:
-    """Make all members read their body files now, and repair them with the copies of other nodes.
+    """Make all members read and repair their log, snapshots, vote file and body files now.
 
-    Nodes also do this in the background, at a lower rate. They continue if the command is
-    interrupted. --timeout also limits the time without progress on a node.
+    A node replaces a damaged log or snapshot with a new snapshot, and damaged bodies with the
+    copies of other nodes. Nodes also do this in the background, at a lower rate. They continue if
+    the command is interrupted. --timeout also limits the time without progress on a node.
 
     Exit with status 1 if a job has no intact copy, a file could not be repaired, or a member could
     not be checked.

@@ -25,7 +25,7 @@ from raftd.errors import CommandRefused
 @click.option(
     "--drop-damaged-jobs",
     is_flag=True,
-    help="With --new-cluster, leave out the jobs whose bodies are damaged.",
+    help="With --new-cluster, leave out jobs with damaged bodies, and the log from any damage on.",
 )
 def recover(
     config: str | None,
@@ -72,7 +72,7 @@ def _create_new_cluster(
     else:
         target = f"{loaded.data}/{node}"
     check_directory(target)
-    log = read_log(RealFileSystem(), target)
+    log = read_log(RealFileSystem(), target, accepts_loss=drops_damaged_jobs)
     id, configuration = log.identity.node, log.configuration
     if loaded.find_slot(id) in loaded.nodes:
         address = member_address(loaded, id)

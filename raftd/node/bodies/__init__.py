@@ -12,6 +12,7 @@ Invariants (`docs/reference/rules.md`):
 - Damage costs only the jobs of which no running node has an intact copy (I54, I55).
 
 Read `writer.py` for the way to the disk, and `reader.py` and `held_replies.py` for the way back.
-`file_rewrite.py` frees the space in mostly unused files. `scrub.py` looks for damage,
-`fetch_from_peer.py` fetches a body from another node, and `file_repair.py` empties damaged files.
+`file_rewrite.py` frees the space in mostly unused files. `scrub.py` looks for damage in files of
+all kinds, `fetch_from_peer.py` fetches a body from another node, and `file_repair.py` empties
+damaged files. `leader_check.py` protects the last copy on a full follower.
 """

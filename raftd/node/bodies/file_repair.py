@@ -96,6 +96,16 @@ class BodyRepair:
         return bool(damaged) and (not self._due_tick or not damaged <= self._known_files)
 
     @property
+    def is_complete(self) -> bool:
+        """Whether the damaged files hold only lost jobs, and no snapshot is due for the others."""
+        machine = self._node.machine
+        return not self.is_snapshot_due and all(
+            job.id in self._lost
+            for number in self._files.damaged
+            for job, _ in find_stored_jobs(machine, number)
+        )
+
+    @property
     def _is_paused(self) -> bool:
         """Whether the state is outdated, so that other nodes may no longer have its jobs."""
         return self._node.is_disk_full or self._node.store.incoming.is_receiving

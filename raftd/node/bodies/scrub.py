@@ -1,21 +1,23 @@
-"""Read all body files from time to time, to find damage while other nodes still have copies.
+"""Read all files from time to time, to find damage while it can still be repaired.
 
-A pass compares each file on the disk with its checksum, and marks the damaged files for
-`file_repair.py`. A background pass is slow; one that an operator starts reads as fast as the disk
-can.
+A pass verifies the checksums of each file on the disk. The store records the damaged files, as it
+does for any other read: `file_repair.py` empties body files, and a snapshot replaces segments and
+snapshots (`snapshots/damaged_files.py`). The vote file is rewritten at once. A background pass is
+slow; one that an operator starts reads as fast as the disk can.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from raftd.node.bodies.file_repair import BodyRepair
+from raftd.common.note import Note
 from raftd.node.environment import Environment
+from raftd.node.snapshots.compaction import Compaction
 from raftd.node.state import NodeState
-from raftd.storage.bodies import BodyFile
+from raftd.storage.file_check import FileCheck
 
 #: The first pass starts after this fraction of the interval (a minute), to let the node catch up.
 _FIRST_PASS_FRACTION = 1 / 720
@@ -28,8 +30,8 @@ _MAX_LAG_MS = 1_000
 class ScrubReport(NamedTuple):
     """The progress or result of a pass, including the repair that follows it.
 
-    `repaired_jobs` had a damaged body that was replaced. `unrepaired_files` still contain jobs,
-    because no intact copy was found, or because the disk has no room to rewrite them.
+    `repaired_jobs` had a damaged body that was replaced. `unrepaired_files` are still in use,
+    because no intact copy of a job was found, or because the disk has no room to replace them.
     """
 
     is_running: bool
@@ -43,21 +45,20 @@ class ScrubReport(NamedTuple):
 @dataclass(slots=True)
 class _Pass:
     #: The files that remain. The last one is being read.
-    files: list[BodyFile]
+    files: list[FileCheck]
     total_bytes: int
     #: The rate limit, or None.
     bytes_per_ms: float | None
     repaired_before: int
-    damaged: set[int] = field(default_factory=set)
+    damaged_files: int = 0
     finished_bytes: int = 0
-    offset: int = 0
-    crc: int = 0
+    is_checking_votes: bool = False
     is_reading: bool = False
     next_read_ms: float = 0
 
 
 class Scrub:
-    """The passes over a node's body files.
+    """The passes over a node's files.
 
     `run_guarded(f, *args)` calls f and stops the node if f raises.
     """
@@ -65,16 +66,19 @@ class Scrub:
     def __init__(
         self,
         node: NodeState,
-        repair: BodyRepair,
+        compaction: Compaction,
         environment: Environment,
         run_guarded: Callable[..., None],
+        on_note: Callable[[Note], None],
     ) -> None:
         #: The Unix time at which this process last completed a pass, or None.
         self.completed_s: float | None = None
         self._node = node
-        self._files = node.store.bodies
+        self._store = node.store
         self._limits = node.config.limits
-        self._repair = repair
+        self._compaction = compaction
+        self._repair = compaction.repair
+        self._on_note = on_note
         self._environment = environment
         self._random = environment.random
         self._run_guarded = run_guarded
@@ -92,14 +96,29 @@ class Scrub:
 
     def report(self) -> ScrubReport:
         """Return the state of the current or last pass."""
-        current = self._pass
+        current, bodies = self._pass, self._node.machine.bodies
         return ScrubReport(
-            bool(current.files) or self._repair.is_busy,
-            current.finished_bytes + current.offset,
+            self._is_running,
+            current.finished_bytes + (current.files[-1].read_bytes if current.files else 0),
             current.total_bytes,
-            len(current.damaged),
+            current.damaged_files,
             self._repair.repaired_jobs - current.repaired_before,
-            len(self._files.damaged & self._node.machine.bodies.files.keys()),
+            len(self._store.bodies.damaged & bodies.files.keys()) + self._compaction.damaged.count,
+        )
+
+    @property
+    def _is_running(self) -> bool:
+        is_reading = bool(self._pass.files) or self._pass.is_checking_votes
+        return is_reading or self._repair.is_busy or self._compaction.is_replacing
+
+    @property
+    def is_repair_complete(self) -> bool:
+        """Whether the pass has ended, and the disk has each job of which a copy was found."""
+        compaction = self._compaction
+        if self._is_running or compaction.damaged.count:
+            return False
+        return not self._store.bodies.damaged or (
+            not compaction.is_taking and not compaction.is_failing and self._repair.is_complete
         )
 
     def tick(self) -> None:
@@ -110,8 +129,8 @@ class Scrub:
             self._begin(is_limited=True)
 
     def _begin(self, is_limited: bool) -> None:
-        limits, open_file = self._limits, self._files.open_file
-        files = [*self._files.closed.values(), *([open_file] if open_file is not None else [])]
+        limits = self._limits
+        files = self._store.list_checks(limits.scrub_block_bytes)
         # In a fixed order, a node that restarts often would never reach the last files.
         self._random.shuffle(files)
         total_bytes = sum(file.size_bytes for file in files)
@@ -121,7 +140,15 @@ class Scrub:
             files, total_bytes, rate if is_limited else None, self._repair.repaired_jobs
         )
         self._pass.next_read_ms = self._now_ms
+        self._pass.is_checking_votes = True
+        self._store.scrub_vote_file(partial(self._run_guarded, self._votes_checked, self._pass))
         self._continue(self._pass)
+
+    def _votes_checked(self, current: _Pass, damaged: list[str]) -> None:
+        current.is_checking_votes = False
+        current.damaged_files += len(damaged)
+        for path in damaged:
+            self._on_note(Note(f"{path} was damaged or missing; rewrote it", is_warning=True))
 
     def _continue(self, current: _Pass) -> None:
         if current.files:
@@ -133,29 +160,22 @@ class Scrub:
     def _read_if_due(self, current: _Pass) -> None:
         if current.is_reading or self._now_ms < current.next_read_ms:
             return
-        file = current.files[-1]
-        size = min(self._limits.scrub_block_bytes, file.size_bytes - current.offset)
-        current.is_reading = True
-        on_read = partial(self._run_guarded, self._block_read, current, size)
-        self._files.checksum(file.number, current.offset, size, current.crc, on_read)
+        file, current.is_reading = current.files[-1], True
+        on_read = partial(self._run_guarded, self._block_read, current, file.read_bytes)
+        file.advance(self._limits.scrub_block_bytes, on_read)
 
-    def _block_read(self, current: _Pass, size: int, crc: int | None) -> None:
+    def _block_read(self, current: _Pass, offset: int, has_advanced: bool) -> None:
         current.is_reading = False
         if current is not self._pass:
             return
-        if crc is None:
+        if not has_advanced:
             current.next_read_ms = self._now_ms + _RETRY_MS
             return
+        file = current.files[-1]
         if current.bytes_per_ms is not None:
             start_ms = max(current.next_read_ms, self._now_ms - _MAX_LAG_MS)
-            current.next_read_ms = start_ms + size / current.bytes_per_ms
-        current.offset, current.crc = current.offset + size, crc
-        file = current.files[-1]
-        is_in_use = self._files.is_in_use(file.number)
-        if current.offset == file.size_bytes or not is_in_use:
-            if is_in_use and (crc != file.crc or file.number in self._files.damaged):
-                self._files.mark_damaged(file.number)
-                current.damaged.add(file.number)
+            current.next_read_ms = start_ms + (file.read_bytes - offset) / current.bytes_per_ms
+        if file.is_finished:
+            current.damaged_files += file.is_damaged
             current.finished_bytes += current.files.pop().size_bytes
-            current.offset = current.crc = 0
         self._continue(current)

@@ -45,7 +45,7 @@ class Backups:
     ) -> None:
         """Call `on_snapshot` with a snapshot that contains entry `index`.
 
-        `newest` is the newest existing snapshot.
+        `newest` is the newest existing snapshot, unless it is damaged.
         """
         self._waiting.append((index, on_snapshot))
         if newest is not None:
@@ -79,7 +79,10 @@ class Backups:
             on_snapshot(snapshot, "")
 
     def _keep(self, snapshot: Snapshot, tick: int) -> None:
-        self._kept.pop(snapshot, None)
+        # A snapshot with the same index has replaced a damaged one.
+        self._kept = {
+            old: until for old, until in self._kept.items() if old.index != snapshot.index
+        }
         self._kept[snapshot] = tick + self._limits.backup_hold_ticks
         self._kept = dict(list(self._kept.items())[-MAX_BACKUPS:])
 

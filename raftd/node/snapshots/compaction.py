@@ -19,6 +19,7 @@ from math import inf
 
 from raftd.common.clock import Clock
 from raftd.common.note import Note
+from raftd.errors import ADVICE, CorruptionError
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
@@ -27,6 +28,7 @@ from raftd.node.bodies.fetch_from_peer import BodyCopies
 from raftd.node.bodies.file_repair import BodyRepair
 from raftd.node.bodies.writer import BodyWriter
 from raftd.node.snapshots.backups import Backups, OnBackup
+from raftd.node.snapshots.damaged_files import DamagedFiles
 from raftd.node.snapshots.disk_space import DiskSpaceMonitor
 from raftd.node.snapshots.idle import IdleCheck
 from raftd.node.state import NodeState
@@ -43,6 +45,10 @@ MAX_DEFERRED_PURGES = 4
 SNAPSHOT_RETRY_TICKS = 1_000
 #: Minimum ticks between snapshots that free the space of deleted jobs, not of the log (10 s).
 RECLAIM_TICKS = 1_000
+#: Minimum ticks between the previous snapshot and one that replaces damaged files (1 s).
+_REPLACE_TICKS = 100
+#: Seconds before a follower's entries are read again after an error.
+_FETCH_RETRY_S = 0.5
 #: Snapshots for a full follower are `RECLAIM_TICKS` further apart for each such size of their file.
 _OFFERED_STATE_BYTES = 64 << 20
 
@@ -80,6 +86,9 @@ class Compaction:
         self._run_guarded = run_guarded
         #: Called to replace this node's state with the state from a leader's snapshot.
         self.replace_state = replace_state
+        #: Returns whether the leader's files are known to be intact. Set by the owner.
+        self.confirm_leader: Callable[[], bool] = lambda: False
+        self.damaged = DamagedFiles(node, on_note)
         self._on_note = on_note
         self._space = DiskSpaceMonitor(node, on_note)
         store.incoming.has_room = self._has_room_to_receive
@@ -100,8 +109,8 @@ class Compaction:
         self._taken_tick = 0
         #: Whether the next snapshot has been requested by the idle check.
         self._is_useful = False
-        #: Whether an entry has been requested, because the newest snapshot has the applied index.
-        self._is_entry_requested = False
+        #: The tick at which an entry was requested, as the newest snapshot has the applied index.
+        self._entry_requested_tick: int | None = None
         #: The space in body files that a snapshot would free now, and when the last one was taken.
         self._reclaimable_bytes = self._reclaimable_bytes_when_taken = 0
         #: Tick at which to retry after a scheduled snapshot failed.
@@ -114,7 +123,7 @@ class Compaction:
         self._taken_log_bytes = 0
         #: Size of the entries applied since the last snapshot, ignoring backup-only snapshots.
         self._bytes_since_regular_snapshot = 0
-        raft.snapshot = self._snapshots.newest
+        raft.snapshot, raft.recorded_commit = self._snapshots.newest, store.committed
         #: Whether the next purge also removes the log before the newest snapshot.
         self._purge_to_latest_snapshot = False
         #: Index up to which the next purge removes the log.
@@ -126,8 +135,11 @@ class Compaction:
     # -- disk space ---------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Periodically measure and check the free disk space."""
-        tick = self._raft.tick_count
+        """Periodically measure and check the free disk space, and log damaged files."""
+        self.damaged.poll()
+        tick, log = self._raft.tick_count, self._raft.log
+        if log.commit_index > self._store.committed[0]:
+            self._store.committed = (log.commit_index, log.term_at(log.commit_index) or 0)
         if tick >= self._next_measure_tick and not self._is_measuring:
             self._next_measure_tick = tick + FREE_SPACE_TICKS
             self._is_measuring = True
@@ -170,7 +182,7 @@ class Compaction:
             return True
         self._raft.room.refuse(size_bytes, self._raft.tick_count)
         if not self._is_removing:
-            self._space.make_room(snapshot)
+            self._space.make_room(snapshot, self.confirm_leader)
             self._remove_older()  # also the body files of earlier transfers
         return False
 
@@ -182,6 +194,17 @@ class Compaction:
         if self._failing_since_s is None:
             return 0.0
         return self._clock.seconds() - self._failing_since_s
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last snapshot has failed."""
+        return self._failing_since_s is not None
+
+    @property
+    def is_replacing(self) -> bool:
+        """Whether damaged files are being replaced, or will be as soon as possible."""
+        is_active = self.is_taking or self.damaged.is_snapshot_due
+        return is_active and self.damaged.count > 0 and not self.is_failing
 
     def applied(self, entries: Iterable[Entry]) -> None:
         """Count the size of applied entries towards the next snapshot."""
@@ -217,11 +240,7 @@ class Compaction:
         if not is_due and not self._backups.is_due(tick):
             self._next_poll_tick = tick + 1  # checking in each iteration would slow down commands
             return
-        if newest is not None and newest.index == machine.applied_index:
-            # File names and transfers identify a snapshot by its index.
-            if not self._is_entry_requested:
-                self._is_entry_requested = True
-                self._node.gateway.request_entry()
+        if newest is not None and newest.index == machine.applied_index and self._await_entry():
             return
         body_files = self._bodies.prepare_snapshot()
         if body_files is None:
@@ -230,9 +249,22 @@ class Compaction:
         # space.
         self.check_disk_space()
         self._purge_to_latest_snapshot = self._is_useful or self._space.is_low
-        if self._purge_to_latest_snapshot:
+        if self._purge_to_latest_snapshot or self._store.damaged_segments:
             self._store.end_segment()
         self.take(machine, is_due, body_files)
+
+    def _await_entry(self) -> bool:
+        """Request an entry for the next snapshot, and return whether to wait for it.
+
+        File names and backups identify a snapshot by its index. A repair replaces the snapshot
+        nevertheless if no entry is committed, because the quorum may depend on the repair.
+        """
+        tick = self._raft.tick_count
+        if self._entry_requested_tick is None:
+            self._entry_requested_tick = tick
+            self._node.gateway.request_entry()
+        is_repair = self.damaged.count > 0 or self.repair.is_snapshot_due
+        return not is_repair or tick - self._entry_requested_tick < self._raft.election_ticks
 
     @property
     def _newest_body_files(self) -> tuple[BodyFile, ...]:
@@ -247,6 +279,8 @@ class Compaction:
             return self._raft.tick_count >= self._retry_tick
         if self.repair.is_snapshot_due:
             return True
+        if self.damaged.is_snapshot_due:
+            return self._raft.tick_count - self._taken_tick >= _REPLACE_TICKS
         freed_bytes, min_bytes = self._bytes_since_regular_snapshot, self._interval_bytes
         if self._raft.tick_count - self._taken_tick >= RECLAIM_TICKS:
             if self._reclaimable_bytes != self._reclaimable_bytes_when_taken:
@@ -301,10 +335,11 @@ class Compaction:
         self._taken_tick = self._raft.tick_count
         max_bytes = self._space.snapshot_started(self._next_snapshot_bytes)
         self._taken_log_bytes, self._log_bytes = self._log_bytes, 0
-        self._is_useful = self._is_entry_requested = False
+        self._is_useful, self._entry_requested_tick = False, None
         self._reclaimable_bytes_when_taken = self._reclaimable_bytes
         self._idle.snapshot_taken(machine)
         self.repair.snapshot_taken()
+        self.damaged.snapshot_taken()
         if is_due:
             self._bytes_since_regular_snapshot = 0
             self._retry_tick = None
@@ -341,7 +376,13 @@ class Compaction:
             return
         self._raft.compacted(snapshot, 0)
         # A snapshot that was taken only for a backup does not purge the log.
-        if is_due:
+        if self._store.damaged_segments:
+            # Followers need the snapshot instead of these entries, even if their segment remains.
+            index = min(snapshot.index, self._raft.log.durable_index)
+            self._store.purge(index)
+            self._raft.compacted(snapshot, index)
+            self._purge_index = snapshot.index
+        elif is_due:
             self._purge(snapshot)
             self._purge_index = snapshot.index
         self._remove_older()
@@ -359,6 +400,8 @@ class Compaction:
         log while a follower receives a snapshot. Otherwise a transfer that takes longer than the
         interval between two snapshots would never complete.
         """
+        if newest in self._snapshots.damaged:
+            return
         purge_index = (
             newest.index
             if self._space.is_low or self._purge_to_latest_snapshot
@@ -414,8 +457,16 @@ class Compaction:
                 "disk space is low on this node: free up space, use another node, or stop one and "
                 "run `raftd backup --directory`",
             )
+        elif (newest := self._snapshots.newest) is not None and newest.index >= index:
+            request = partial(self._run_guarded, self._request_backup, index, done)
+            self._snapshots.verify(newest, request)
         else:
-            self._backups.request(index, self._snapshots.newest, done, self._raft.tick_count)
+            self._request_backup(index, done)
+
+    def _request_backup(self, index: int, done: OnBackup) -> None:
+        newest = self._snapshots.newest
+        intact = None if newest in self._snapshots.damaged else newest
+        self._backups.request(index, intact, done, self._raft.tick_count)
 
     def read_backup_chunk(
         self, index: int, offset: int, done: Callable[[bytes], None], includes_damaged: bool = True
@@ -448,12 +499,20 @@ class Compaction:
         """Read evicted entries, or a snapshot chunk for a follower with this feature level."""
         if isinstance(fetch, EntriesFetch):
             on_read = partial(self._run_guarded, self._raft.entries_fetched, fetch)
-            self._store.fetch_entries(fetch.first, on_read)
+            on_error = partial(self._run_guarded, self._fetch_failed, fetch)
+            self._store.fetch_entries(fetch.first, on_read, on_error)
         else:
             on_read = partial(self._run_guarded, self._chunk_read, fetch)
             # An older follower would request a damaged body file again and again.
             includes_damaged = peer_level >= VERSION_0_4_LEVEL
             self._snapshots.fetch(fetch.snapshot, fetch.offset, on_read, includes_damaged)
+
+    def _fetch_failed(self, fetch: EntriesFetch, damage: str) -> None:
+        if damage and fetch.first > self._raft.log.applied_index:
+            raise CorruptionError(damage, ADVICE)  # the state in memory lacks this entry
+        self._clock.callLater(
+            _FETCH_RETRY_S, self._run_guarded, self._raft.entries_fetched, fetch, []
+        )
 
     def _chunk_read(self, fetch: ChunkFetch, data: bytes) -> None:
         if self._raft.replication is not None:
@@ -474,7 +533,7 @@ class Compaction:
             )
 
     def _snapshot_verified(self, sender: int, snapshot: Snapshot, meta: Meta | None) -> None:
-        cluster_id = self._store.identity.cluster_id
+        cluster_id, log = self._store.identity.cluster_id, self._raft.log
         if meta is None:
             self._on_note(
                 Note(f"the snapshot received from node {sender} is corrupted; requesting it again")
@@ -485,6 +544,8 @@ class Compaction:
             self._on_note(
                 Note(f"ignored a snapshot from node {sender}: wrong cluster {meta.cluster!r}")
             )
+        elif self._store.bodies.damaged and log.applied_index < log.commit_index:
+            pass  # the entries may have the missing bodies, and the leader repeats its offer
         elif self._raft.begin_installation(snapshot):
             self._on_note(Note(f"loading snapshot at index {snapshot.index} from node {sender}"))
             loader = Loader(StateMachine(self._config.costs), self._config.level)

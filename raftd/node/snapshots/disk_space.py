@@ -122,11 +122,12 @@ class DiskSpaceMonitor:
         free_bytes = self._count_free_bytes()
         return max(0, min(free_bytes, self._restart_bytes), free_bytes - self._restart_bytes)
 
-    def make_room(self, snapshot: Snapshot) -> None:
+    def make_room(self, snapshot: Snapshot, confirm_leader: Callable[[], bool]) -> None:
         """Give up body files if a leader's snapshot then fits, with room for further entries.
 
         The snapshot ends with an entry that was committed without this node. A majority of other
-        nodes therefore has stored every job that is still needed.
+        nodes therefore has stored every job that is still needed. `confirm_leader` returns whether
+        the leader's copies are known to be intact.
         """
         raft, store, spare_bytes = self._node.raft, self._node.store, self.count_spare_bytes()
         if not raft.room.is_full or raft.uncertain or snapshot.index <= raft.log.commit_index:
@@ -141,7 +142,7 @@ class DiskSpaceMonitor:
             if missing_bytes > 0 and is_own:
                 numbers.append(file.number)
                 missing_bytes -= file.size_bytes
-        if numbers and missing_bytes <= 0:
+        if numbers and missing_bytes <= 0 and confirm_leader():
             store.bodies.give_up(numbers)
             self._on_note(Note("removed outdated body files to receive the leader's snapshot"))
 

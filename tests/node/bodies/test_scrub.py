@@ -44,7 +44,8 @@ def test_background_pass_keeps_to_its_rate_but_ends_within_the_interval(bytes_pe
 
 def test_report_counts_the_repaired_jobs_and_the_files_that_remain():
     cluster = with_backlog(40)
-    total = cluster[1].store.bodies.size_bytes
+    store = cluster[1].store
+    total = store.bodies.size_bytes + store.log_bytes + store.snapshots.state_bytes
     assert scrub(cluster, 1) == ScrubReport(False, total, total, 0, 0, 0)
     damage(cluster, 1, 3)
     for node in 1, 2, 3:

@@ -36,6 +36,7 @@ def test_simultaneous_backups_share_snapshot():
     assert cluster.run(1_000, lambda: bool(one.answers and other.answers))
     assert one.answers == other.answers
     again = Asked(cluster, 2)
+    assert cluster.run(5, lambda: bool(again.answers))  # the file is verified first
     assert again.answers == one.answers
 
 

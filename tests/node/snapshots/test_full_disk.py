@@ -12,7 +12,9 @@ from raftd.raft.admin_results import DONE
 from raftd.raft.messages import AppendEntries, InstallSnapshot, TransferLeadership, total_bytes
 from raftd.schema import commands as c
 from raftd.schema import replies as r
+from tests.node.bodies.harness import damage, reserve_all
 from tests.node.harness import Client, follower
+from tests.node.snapshots.harness import Asked
 
 KILO = 1_000
 #: The default sizes, divided by about a thousand.
@@ -156,6 +158,34 @@ def test_follower_restarts_after_it_has_given_up_body_files():
     cluster.start(node)
     wait_until_caught_up(cluster, node)
     assert cluster.run(2_000, lambda: not cluster[node].store.bodies.damaged)
+
+
+def test_full_follower_keeps_the_last_copy_of_a_job():
+    cluster = start()
+    node, ids = fill_follower(cluster)
+    leader = cluster.leader
+    cluster.crash(node)
+    delete(cluster, leader, ids[40:])
+    cluster.run(3_000)
+    asked = Asked(cluster, leader)  # a new snapshot would now need an entry, and so a quorum
+    assert cluster.run(15_000, lambda: bool(asked.answers))
+    cluster.crash(next(other for other in cluster.processes if other != leader))
+    damage(cluster, leader, ids[0])
+    cluster.start(node)
+    assert cluster.run(10_000, lambda: bool(cluster[node].store.bodies.damaged))
+    wait_until_caught_up(cluster, node)
+    bodies = {id: b"%08d" % count * (LARGE // 8) for count, id in enumerate(ids[:40], 1)}
+    assert reserve_all(cluster, node) == bodies
+
+
+def test_job_without_any_copy_does_not_keep_a_follower_full():
+    cluster = start()
+    node, ids = fill_follower(cluster)
+    for each in cluster.processes:
+        damage(cluster, each, ids[0])
+    delete(cluster, cluster.leader, ids[40:])
+    wait_until_caught_up(cluster, node)
+    assert cluster[cluster.leader].repair.lost_ids == ids[:1]
 
 
 def test_full_follower_catches_up_when_space_is_freed():

@@ -19,10 +19,10 @@ from raftd.raft.messages import (
     RequestVote,
     RequestVoteReply,
 )
-from raftd.raft.ready import NO_BASE, Persist
+from raftd.raft.ready import Persist
 from raftd.storage.consistency import recover_log
-from raftd.storage.inspect import find_snapshots
 from raftd.storage.log import SegmentedLog
+from raftd.storage.snapshots import find_newest
 from raftd.storage.vote import Identity, VoteFile
 from raftd.wire.peer import Forward, PeerMessage
 
@@ -196,16 +196,12 @@ def _read_durable_entries(run: RunRecord, node: int) -> tuple[int, list[Entry]]:
     """Return the snapshot index and the later entries that would survive a power failure."""
     disk, directory = run.disks[node].after_power_loss(), f"data/{node}"
     identity = VoteFile(disk, directory).read() or Identity()
-    base = NO_BASE
-    for snapshot in find_snapshots(disk, directory, verify=False):
-        if snapshot.meta is None:
-            raise Violation(f"I8: node {node} has an unreadable snapshot: {snapshot.problem}")
-        base = snapshot.meta.base
     try:
+        snapshot = find_newest(disk, f"{directory}/snap")
         # With the default limits, recovery keeps all entries of a simulated log in memory.
         log = SegmentedLog(disk, f"{directory}/log", bytes)
-        on_disk = recover_log(disk, directory, identity, base, log)
-        return base.index, list(on_disk.newest_entries) if on_disk.contains_base else []
+        on_disk = recover_log(disk, directory, identity, snapshot, log)
+        return snapshot.base.index, list(on_disk.newest_entries) if on_disk.contains_base else []
     except CorruptionError as error:
         raise Violation(f"I8: node {node} could not start after a power failure: {error}") from None
 

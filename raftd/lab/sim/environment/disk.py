@@ -123,6 +123,8 @@ class MemoryFileSystem:
         self._removed: dict[str, _FileContent] = {}
         #: Renames that are not yet durable, mapping each new name to the old name.
         self._renamed: dict[str, str] = {}
+        #: The files that those renames have replaced.
+        self._replaced: dict[str, _FileContent] = {}
 
     def maybe_inject_fault(self, operation: str) -> None:
         self.fault(operation)
@@ -144,12 +146,14 @@ class MemoryFileSystem:
             **{path: image for path, image in self._removed.items() if not keep(path, -1)},
             **self.files,
         }
-        self._removed, self._renamed = {}, {}
+        replaced, self._removed, self._renamed, self._replaced = self._replaced, {}, {}, {}
         for path in list(self.files):
             image = self.files[path]
             if not image.is_directory_entry_durable and not keep(path, -1):
-                del self.files[path]
-                continue
+                if path not in replaced:
+                    del self.files[path]
+                    continue
+                image = self.files[path] = replaced[path]
             image.is_directory_entry_durable = True
             size = len(image.durable)
             for start in range(0, len(image.cached), self.sector):
@@ -170,6 +174,7 @@ class MemoryFileSystem:
         copy.files = {path: image.copy() for path, image in self.files.items()}
         copy._removed = {path: image.copy() for path, image in self._removed.items()}
         copy._renamed = dict(self._renamed)
+        copy._replaced = {path: image.copy() for path, image in self._replaced.items()}
         return copy
 
     def exit(self) -> None:
@@ -206,15 +211,18 @@ class MemoryFileSystem:
 
     def read_at(self, path: str, offset: int, size: int) -> bytes:
         self.maybe_inject_fault("read")
+        return bytes(self._find(path).cached[offset : offset + size])
+
+    def _find(self, path: str) -> _FileContent:
         if path not in self.files:
             raise FileNotFoundError(errno.ENOENT, "simulated", path)
-        return bytes(self.files[path].cached[offset : offset + size])
+        return self.files[path]
 
     def read_uncached(self, path: str, offset: int, size: int) -> bytes:
         return self.read_at(path, offset, size)
 
     def size(self, path: str) -> int:
-        return len(self.files[path].cached)
+        return len(self._find(path).cached)
 
     def free(self, path: str) -> int:
         return _UNLIMITED
@@ -227,7 +235,7 @@ class MemoryFileSystem:
         MemoryFile(self, path).truncate(size)
 
     def remove(self, path: str) -> None:
-        self._removed[path] = self.files.pop(path)
+        self._removed[path] = self._replaced.pop(path, self.files.pop(path))
         self._renamed.pop(path, None)
 
     def remove_directory(self, path: str) -> None:
@@ -251,6 +259,8 @@ class MemoryFileSystem:
         if path in self.directories:
             self._rename_directory(path, to)
             return
+        if to in self.files and self.files[to].is_directory_entry_durable:
+            self._replaced[to] = self.files[to]
         self._removed[path] = self.files.pop(path)
         image = self.files[to] = self._removed[path].copy()
         image.is_directory_entry_durable = False
@@ -266,6 +276,9 @@ class MemoryFileSystem:
         }
         self._renamed = {
             name: old for name, old in self._renamed.items() if not name.startswith(f"{path}/")
+        }
+        self._replaced = {
+            name: image for name, image in self._replaced.items() if name in self._renamed
         }
 
 
@@ -350,7 +363,7 @@ class Disk(MemoryFileSystem):
         """Return a read-only copy of the content that would survive a power failure now."""
         surviving = MemoryFileSystem(self.sector)
         surviving.directories = set(self.directories)
-        for path, image in {**self._removed, **self.files}.items():
+        for path, image in {**self._removed, **self.files, **self._replaced}.items():
             if image.is_directory_entry_durable:
                 copy = surviving.files[path] = _FileContent()
                 copy.cached = copy.durable = image.durable  # shared, because the copy is read-only

@@ -48,7 +48,7 @@ def _no_snapshot_for_follower(original: Any) -> Any:
 
 @mutant("full follower keeps outdated body files", DiskSpaceMonitor, "make_room", seed=63)
 def _outdated_files_kept(original: Any) -> Any:
-    return lambda self, snapshot: None
+    return lambda self, *_: None
 
 
 @mutant("snapshot received until the disk is full", Compaction, "_has_room_to_receive", seed=49)

@@ -7,14 +7,12 @@ from typing import Any
 
 import msgspec
 
-from raftd.errors import CorruptionError
 from raftd.lab.sim.environment.disk import MemoryFile, MemoryFileSystem
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.raft.messages import Snapshot
 from raftd.raft.ready import HardState, Persist
 from raftd.storage.incoming_snapshot import IncomingSnapshot
-from raftd.storage.log import SegmentedLog, Tail
-from raftd.storage.log_damage import Damage, Scan
+from raftd.storage.recovered_log import RecoveredLog
 from raftd.storage.snapshots import Snapshots, snapshot_path
 from raftd.storage.store import Store
 from raftd.storage.vote import Identity, VoteFile
@@ -74,16 +72,9 @@ def _fsync_error_ignored(original: Any) -> Any:
     return sync
 
 
-@mutant("truncate on any CRC error", SegmentedLog, "_tail", seed=1504)
+@mutant("truncate on any CRC error", RecoveredLog, "add_damage", seed=1504)
 def _truncate_on_any_crc_error(original: Any) -> Any:
-    def tail(self: SegmentedLog, name: str, size_bytes: int, scan: Scan, is_last: bool) -> Tail:
-        try:
-            found: Tail = original(self, name, size_bytes, scan, is_last)
-            return found._replace(damage=Damage.TORN)
-        except CorruptionError:
-            return Tail(name, scan.end, size_bytes - scan.end, Damage.TORN, scan.reason)
-
-    return tail
+    return lambda self, *args, **options: None
 
 
 @mutant("one vote slot", VoteFile, "write", seed=14)
