@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+#: The kind of damage that affects only entries that are in the snapshot.
+COVERED = "covered segment"
+
 
 class DamageRecord:
     """Damage to one voter's log, vote file and snapshots. The other voters' are left intact."""
@@ -17,7 +20,7 @@ class DamageRecord:
         self.kinds.append(kind)
 
     def repaired(self, node: int) -> None:
-        """Clear the damage once `node` has started, because startup repairs the disk."""
+        """Clear the damage once `node` has started, because what remains is harmless."""
         if node == self.node:
             self.kinds.clear()
 
@@ -27,4 +30,6 @@ class DamageRecord:
             return "reports a corrupted disk although no damage was injected"
         if len(self.kinds) == 1 and self.kinds[0].endswith("vote"):
             return "refuses to start with one corrupted slot of its vote file"
+        if set(self.kinds) == {COVERED}:
+            return "refuses to start although its snapshot has the damaged entries (I60)"
         return None

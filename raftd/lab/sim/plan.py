@@ -63,6 +63,9 @@ SEPARATELY_SEEDED_FAULTS: dict[str, float] = {
     "interrupted removal": 0.2,  # a leader fails between the two configurations of a removal
     "clock at a restart": 0.1,  # all nodes restart with temporarily wrong clocks
     "clock of the leader": 0.2,  # the leader's wall clock is wrong for a while
+    "damaged file": 0.5,  # a running voter's snapshot or segment is damaged; as "damaged disk"
+    "damaged covered segment": 0.2,  # a stopped voter loses entries that are in its snapshot
+    "cut after a stop": 0.05,  # a voter's log is cut short after a clean stop
 }
 #: Faults of the runs with large bodies. They are seeded separately too, and enabled more often.
 BODY_FAULTS: dict[str, float] = {

@@ -1,4 +1,4 @@
-"""Checks on the durability of body files and the content of loaded bodies (I43, I44, I54)."""
+"""Checks on the durability of body files and the content of loaded bodies (I43, I44, I54, I61)."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from raftd.jobs.state import AddressedReply
 from raftd.lab.sim.checks.records import RunRecord, require
 from raftd.lab.sim.environment.disk import MemoryFileSystem
 from raftd.lab.sim.environment.process import Process
+from raftd.node.bodies.file_rewrite import find_stored_jobs
 from raftd.node.bodies.held_replies import find_jobs_without_body
 from raftd.node.bodies.reader import OnBody
 from raftd.node.gateway.ordered_channel import OrderedChannel
@@ -24,6 +25,7 @@ from raftd.schema.replies import Reply
 from raftd.storage.bodies import BodyFile, body_path
 from raftd.storage.inspect import find_snapshots
 from raftd.storage.snapshots import Meta
+from raftd.wire.peer import FileCheckRequest
 
 
 def watch_moves(run: RunRecord, machine: StateMachine) -> None:
@@ -105,6 +107,7 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
             "I56",
             f"node {node} gave up body files although no entry was committed without it",
         )
+        _check_leader_has_copies(run, process, numbers)
         run.damaged_files.update(numbers)
         process.world.count_event("(body files given up for a snapshot)")
         give_up(numbers)
@@ -115,6 +118,24 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
     snapshots.add = checked_add  # type: ignore[method-assign]
     snapshots.remove_older = checked_remove  # type: ignore[method-assign]
     _record_withheld_jobs(run, process)
+
+
+def _check_leader_has_copies(run: RunRecord, process: Process, numbers: list[int]) -> None:
+    """Check that the leader has an intact copy of each job in the files that a node gives up."""
+    leader = next((p for p in run.processes if p.node_id == process.node.raft.leader), None)
+    if leader is None or leader.node.config.level < FileCheckRequest.since or run.is_check_outdated:
+        return
+    for number in numbers:
+        for job, body in find_stored_jobs(process.node.machine, number):
+            copy = leader.node.machine.jobs.get(job.id)
+            require(
+                copy is None
+                or run.find_body(copy.body) != run.find_body(body)
+                or has_intact_copy(run, leader, copy)
+                or not has_intact_copy(run, process, job),
+                "I61",
+                f"node {process.node_id} gave up job {job.id}, whose copy on the leader is damaged",
+            )
 
 
 def _record_withheld_jobs(run: RunRecord, process: Process) -> None:

@@ -18,6 +18,7 @@ import msgspec
 
 from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.lab.sim.checks import Violation, history
+from raftd.lab.sim.checks.damaged_files import check_files_replaced
 from raftd.lab.sim.checks.damaged_jobs import check_damaged_jobs
 from raftd.lab.sim.checks.full_disks import check_full_disks
 from raftd.lab.sim.checks.limits import check_drains
@@ -194,6 +195,8 @@ class ConvergenceCheck:
             lambda: "the nodes did not reach the same state",
         )
         sim.wait(_IDLE_TIMEOUT_MS, self._no_timer_is_due, lambda: "overdue timers did not fire")
+        if sim.damage.node in self._alive:
+            check_files_replaced(sim, self._alive[sim.damage.node])
         self._wait_until_idle()
         self._add_load()
         self._wait_until_idle()

@@ -24,7 +24,7 @@ from raftd.storage.consistency import recover_log
 from raftd.storage.log import SegmentedLog
 from raftd.storage.snapshots import find_newest
 from raftd.storage.vote import Identity, VoteFile
-from raftd.wire.peer import Forward, PeerMessage
+from raftd.wire.peer import FileCheckRequest, Forward, PeerMessage
 
 #: Number of acknowledgements between disk checks, which are expensive.
 _DISK_CHECK_INTERVAL = 50
@@ -36,6 +36,7 @@ def check_recovery(run: RunRecord, process: Process, record: ProcessRecord) -> N
     Entries may be missing only if the node reports an uncertain log tail.
     """
     node, opened = run.nodes[process.node_id], process.opened
+    run.damaged_nodes.discard(process.node_id)
     require(
         opened.identity.term >= node.durable_term,
         "I9",
@@ -103,6 +104,7 @@ def check_recovered_tail(
 def check_message(run: RunRecord, process: Process, to: int, message: PeerMessage) -> None:
     """Check that an outgoing message acknowledges only durable state (I8)."""
     node = run.nodes[process.node_id]
+    run.has_checked_files |= type(message) is FileCheckRequest
     if isinstance(message, AppendEntriesReply | Forward):
         _check_incarnation(run, process.node_id, message.incarnation)
     if type(message) is AppendEntriesReply:
@@ -209,6 +211,8 @@ def _read_durable_entries(run: RunRecord, node: int) -> tuple[int, list[Entry]]:
 def _check_log_file(run: RunRecord, process: Process, index: int) -> None:
     """Inspect the simulated disk to verify that an entry would survive a power failure."""
     node, record = process.node_id, run.processes[process]
+    if node in run.damaged_nodes:
+        return
     base_index, entries = _read_durable_entries(run, node)
     position = index - base_index - 1
     require(

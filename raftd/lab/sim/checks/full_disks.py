@@ -47,6 +47,8 @@ def check_full_disks(sim: Simulation, nodes: list[int]) -> None:
         sim.count_event("(full disk at the end)")
     if sim.options.has_large_bodies:
         node, numbers = random.choice(nodes), tuple(random.sample(range(1 << 30), 4))
+        if (leader := sim.leader()) in nodes and numbers[0] % 2:  # its files replace others (I61)
+            node = leader
         damage_file(sim, Fault(node, sim.running[node], numbers, 0))
     if random.random() < 0.5:
         sim.end(sim.running[small[0]], power=random.random() < 0.5)

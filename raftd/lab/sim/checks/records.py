@@ -171,8 +171,18 @@ class RunRecord:
         self.stored_bodies: dict[tuple[int, int], bytes] = {}
         #: The body files that a fault has damaged on any node. A transfer passes the damage on.
         self.damaged_files: set[int] = set()
+        #: The nodes whose log or snapshot has been damaged while their process was running.
+        self.damaged_nodes: set[int] = set()
+        #: Whether a leader has been asked to check its files, and whether a body has been damaged
+        #: since then.
+        self.has_checked_files = self.is_check_outdated = False
         #: The reservations that a node has withheld from a client (`history.Withheld`).
         self.withheld: dict[tuple[int, int], bool] = {}
+
+    def body_file_damaged(self, number: int) -> None:
+        """Record that a fault has damaged a body file."""
+        self.damaged_files.add(number)
+        self.is_check_outdated = self.has_checked_files
 
     def find_body(self, body: bytes | StoredBody) -> bytes:
         """Return the content of a body, wherever it is."""

@@ -22,7 +22,7 @@ def damage_file(sim: Simulation, fault: Fault) -> bool:
         disk.cut_off(path, offset * kind)
     else:
         disk.flip_bit(path, offset)
-    sim.checks.damaged_files.add(number)
+    sim.checks.body_file_damaged(number)
     return True
 
 
@@ -42,7 +42,7 @@ def damage_all_copies(sim: Simulation, fault: Fault) -> bool:
         if node != spared and job is not None and isinstance(body := job.body, StoredBody):
             path = body_path(process.store.bodies.directory, body.file)
             sim.disks[node].flip_bit(path, body.offset + fault.random_values[3] % body.size_bytes)
-            sim.checks.damaged_files.add(body.file)
+            sim.checks.body_file_damaged(body.file)
     return True
 
 

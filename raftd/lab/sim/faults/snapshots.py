@@ -132,7 +132,7 @@ def take_backup(sim: Simulation, fault: Fault) -> bool:
 
         def copy(data: bytes) -> None:
             copied.extend(data)
-            if not data:
+            if not data or contacted.node_id in sim.checks.damaged_nodes:
                 sim.count_event("backup: damaged")
             elif len(copied) < snapshot.size_bytes:
                 read()

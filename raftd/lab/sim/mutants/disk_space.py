@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import mutant
+from raftd.node.bodies.leader_check import LeaderCheck
 from raftd.node.snapshots.compaction import Compaction
 from raftd.node.snapshots.disk_space import DiskSpaceMonitor
 from raftd.raft.disk import Room
@@ -49,6 +51,27 @@ def _no_snapshot_for_follower(original: Any) -> Any:
 @mutant("full follower keeps outdated body files", DiskSpaceMonitor, "make_room", seed=63)
 def _outdated_files_kept(original: Any) -> Any:
     return lambda self, *_: None
+
+
+@mutant(
+    "full follower gives up body files without the leader's check",
+    LeaderCheck,
+    "confirm",
+    focus=Focus(
+        {"client put": 100},
+        {
+            "has_small_disks": True,
+            "limits": {
+                "segment_bytes": 20_000,
+                "snapshot_chunk_bytes": 4_000,
+                "resident_body_bytes": 1,
+                "body_file_bytes": 50_000,
+            },
+        },
+    ),
+)
+def _leader_not_asked(original: Any) -> Any:
+    return lambda self: True
 
 
 @mutant("snapshot received until the disk is full", Compaction, "_has_room_to_receive", seed=49)

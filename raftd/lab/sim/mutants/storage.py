@@ -8,14 +8,16 @@ from typing import Any
 import msgspec
 
 from raftd.lab.sim.environment.disk import MemoryFile, MemoryFileSystem
+from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import mutant
+from raftd.node.snapshots.damaged_files import DamagedFiles
 from raftd.raft.messages import Snapshot
 from raftd.raft.ready import HardState, Persist
 from raftd.storage.incoming_snapshot import IncomingSnapshot
 from raftd.storage.recovered_log import RecoveredLog
 from raftd.storage.snapshots import Snapshots, snapshot_path
 from raftd.storage.store import Store
-from raftd.storage.vote import Identity, VoteFile
+from raftd.storage.vote import Identity, LogEnd, VoteFile
 
 
 @mutant("ack before fsync", Store, "_enqueue")
@@ -92,6 +94,51 @@ def _one_vote_slot(original: Any) -> Any:
 @mutant("newest segment not recorded", VoteFile, "write", seed=44)
 def _newest_segment_not_recorded(original: Any) -> Any:
     return lambda self, identity: original(self, msgspec.structs.replace(identity, segment=0))
+
+
+@mutant(
+    "end of the log not recorded",
+    VoteFile,
+    "write",
+    focus=Focus({"client put": 200, "cut after a stop": 4}),
+)
+def _log_end_not_recorded(original: Any) -> Any:
+    return lambda self, identity: original(
+        self, msgspec.structs.replace(identity, log_end=LogEnd())
+    )
+
+
+_SNAPSHOTS = {"snapshot_log_bytes": 5_000, "limits": {"segment_bytes": 1_000}}
+
+
+@mutant(
+    "damage that the snapshot covers prevents startup",
+    RecoveredLog,
+    "add",
+    focus=Focus({"client put": 200, "damaged covered segment": 4}, _SNAPSHOTS),
+)
+def _covered_damage_is_loss(original: Any) -> Any:
+    return lambda self, entry, name: None if self.loss else original(self, entry, name)
+
+
+@mutant(
+    "scrub reads only body files",
+    Store,
+    "list_checks",
+    focus=Focus({"client put": 60, "damaged file": 10}, _SNAPSHOTS),
+)
+def _scrub_skips_log(original: Any) -> Any:
+    return lambda self, block_bytes: self.bodies.list_checks(block_bytes)
+
+
+@mutant(
+    "damaged files not replaced",
+    DamagedFiles,
+    "is_snapshot_due",
+    focus=Focus({"client put": 60, "damaged file": 10}, _SNAPSHOTS),
+)
+def _damaged_files_kept(original: Any) -> Any:
+    return property(lambda self: False)
 
 
 @mutant("uncertain log tail not persisted", VoteFile, "write", seed=45)
