@@ -8,12 +8,14 @@ one.
 from __future__ import annotations
 
 import struct
+from typing import Annotated
 from zlib import crc32
 
 import msgspec
 
 from raftd.errors import UNDECODABLE, CorruptionError
 from raftd.raft.messages import Position
+from raftd.schema.levels import Since
 from raftd.storage.filesystem import FileSystem, is_temporary, write_and_sync
 
 _MAGIC = b"raftdvot"
@@ -36,6 +38,8 @@ class ClockReadings(msgspec.Struct, frozen=True):
 
 class LogEnd(msgspec.Struct, frozen=True, array_like=True, order=True):
     """The position after a durable batch of the log, and the index of the batch's last entry."""
+
+    since = 10
 
     segment: int = 0
     offset: int = 0
@@ -85,8 +89,8 @@ class Identity(msgspec.Struct, frozen=True):
     positions: dict[int, Position] = {}
     reports_position: bool = False
     is_retired: bool = False
-    log_end: LogEnd = LogEnd()
-    committed: tuple[int, int] = (0, 0)
+    log_end: Annotated[LogEnd, Since(10)] = LogEnd()
+    committed: Annotated[tuple[int, int], Since(10)] = (0, 0)
 
 
 _encoder = msgspec.msgpack.Encoder()

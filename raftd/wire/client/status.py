@@ -102,7 +102,7 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
 
 
 class ScrubRequest(BaseRequest, frozen=True, tag=41):
-    """Request the progress of the node's check of its body files. The reply is a `ScrubStatus`.
+    """Request the progress of the node's check of its files. The reply is a `ScrubStatus`.
 
     With `should_start`, the node first starts a pass at full speed, unless one is running.
     """
@@ -113,9 +113,9 @@ class ScrubRequest(BaseRequest, frozen=True, tag=41):
 
 
 class ScrubStatus(BaseMessage, frozen=True, tag=66):
-    """The node's current or last pass over its body files, and the repair that follows it.
+    """The node's current or last pass over its files, and the repair that follows it.
 
-    `unrepaired_files` are the `damaged_files` that still hold jobs. `lost_jobs` counts the jobs
+    `unrepaired_files` are the `damaged_files` that are still in use. `lost_jobs` counts the jobs
     without an intact copy on a connected member, and `lost_ids` lists up to 10,000 of them.
     """
 

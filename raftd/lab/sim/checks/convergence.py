@@ -18,8 +18,7 @@ import msgspec
 
 from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.lab.sim.checks import Violation, history
-from raftd.lab.sim.checks.damaged_files import check_files_replaced
-from raftd.lab.sim.checks.damaged_jobs import check_damaged_jobs
+from raftd.lab.sim.checks.damaged_jobs import check_damaged_jobs, check_files_replaced
 from raftd.lab.sim.checks.full_disks import check_full_disks
 from raftd.lab.sim.checks.limits import check_drains
 from raftd.lab.sim.checks.states import compare_states

@@ -1,22 +1,50 @@
-"""Check the end of a run with damaged bodies: only the jobs without a copy are lost (I54, I55).
+"""Check the end of a run with damaged files: only the jobs without a copy are lost (I54, I55, I60).
 
-These requests follow the history check, so they are not recorded.
+The requests for jobs follow the history check, so they are not recorded.
 """
 
 from __future__ import annotations
 
+from raftd.errors import CorruptionError
 from raftd.jobs.model.job import Job, JobState
 from raftd.lab.sim.checks.bodies import has_intact_copy
-from raftd.lab.sim.checks.records import require
+from raftd.lab.sim.checks.records import Violation, require
 from raftd.lab.sim.clients.users import NODE_LOGIN
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.simulation import Simulation
 from raftd.schema import commands as c
 from raftd.schema import replies as r
+from raftd.storage.inspect import read_log
 
 _TIMEOUT_MS = 60_000
 #: Maximum number of jobs with and without a copy that are reserved.
 _RESERVED_JOBS = 4
+
+
+def check_files_replaced(sim: Simulation, process: Process) -> None:
+    """Scrub a node whose disk has been damaged, and read its files. Raises Violation."""
+    node, has_started = process.node_id, False
+
+    def start() -> None:
+        nonlocal has_started
+        process.node.scrub.start()
+        has_started = True
+
+    def is_finished() -> bool:
+        is_running = process.node.scrub.report().is_running or process.store.snapshots.is_busy
+        return has_started and not is_running and not process.node.compaction.damaged.count
+
+    # A pass that is in progress may have read a file before it was damaged.
+    for _ in range(2):
+        has_started = False
+        process.call_soon(start)
+        sim.wait(_TIMEOUT_MS, is_finished, lambda: f"I60: node {node} keeps its damaged files")
+    try:
+        problems = read_log(sim.disks[node], process.store.directory).problems
+    except CorruptionError as error:
+        raise Violation(f"I60: node {node} could not start after a scrub: {error}") from None
+    require(not problems, "I60", f"a scrub of node {node} has left damage: {problems}")
+    sim.count_event("(damaged files replaced)")
 
 
 def check_damaged_jobs(sim: Simulation, processes: list[Process]) -> None:

@@ -13,7 +13,7 @@ from random import Random
 from raftd.lab.sim.checks.records import require
 from raftd.lab.sim.clients.users import NODE_LOGIN
 from raftd.lab.sim.environment.process import Process
-from raftd.lab.sim.faults.bodies import damage_file
+from raftd.lab.sim.faults.bodies import damage_file, damage_on_leader
 from raftd.lab.sim.faults.fault import Fault
 from raftd.lab.sim.simulation import Simulation
 from raftd.schema import commands as c
@@ -47,9 +47,8 @@ def check_full_disks(sim: Simulation, nodes: list[int]) -> None:
         sim.count_event("(full disk at the end)")
     if sim.options.has_large_bodies:
         node, numbers = random.choice(nodes), tuple(random.sample(range(1 << 30), 4))
-        if (leader := sim.leader()) in nodes and numbers[0] % 2:  # its files replace others (I61)
-            node = leader
         damage_file(sim, Fault(node, sim.running[node], numbers, 0))
+        damage_on_leader(sim)
     if random.random() < 0.5:
         sim.end(sim.running[small[0]], power=random.random() < 0.5)
         sim.start(small[0])

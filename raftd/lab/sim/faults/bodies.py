@@ -46,6 +46,19 @@ def damage_all_copies(sim: Simulation, fault: Fault) -> bool:
     return True
 
 
+def damage_on_leader(sim: Simulation) -> None:
+    """Flip a bit in the leader's copy of the oldest job, which a full follower gives up first."""
+    leader = sim.running.get(sim.leader() or 0)
+    if leader is None or sim.checks.model.level < VERSION_0_4_LEVEL:
+        return
+    for _, job in sorted(leader.node.machine.jobs.items()):
+        if isinstance(body := job.body, StoredBody):
+            path = body_path(leader.store.bodies.directory, body.file)
+            sim.disks[leader.node_id].flip_bit(path, body.offset)
+            sim.checks.body_file_damaged(body.file)
+            return
+
+
 def fail_reads(sim: Simulation, fault: Fault) -> bool:
     """Make the next few reads of a running node's body files fail with a temporary error."""
     if fault.process is None or not fault.process.store.bodies.size_bytes:

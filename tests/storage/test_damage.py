@@ -1,0 +1,155 @@
+"""Recovery needs only the entries after the snapshot, and notices if any of them are lost."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.errors import CorruptionError, DirectoryLocked
+from raftd.raft.messages import Configuration
+from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.inspect import read_log
+from raftd.storage.snapshots import Meta
+from raftd.storage.vote import LogEnd, VoteFile
+from tests.storage.harness import DATA, Machine, entry
+
+LAST_INDEX = 6
+
+
+def stopped(snapshot_index: int = 0) -> Machine:
+    """Return a machine with one segment, in which a seal follows each entry."""
+    machine = Machine()
+    machine.start()
+    for index in range(1, LAST_INDEX + 1):
+        machine.write([entry(index, data=b"entry %d" % index)])
+        machine.clock.advance(0.05)
+    if snapshot_index:
+        meta = Meta("t", Configuration(b"", (1, 2, 3)), snapshot_index, 1, 0)
+        machine.store.snapshots.take(meta, lambda: iter([b"state"]), 1 << 20, lambda *_: None)
+    machine.store.close(lambda: None)
+    return machine
+
+
+def find_end(machine: Machine, index: int) -> int:
+    """Return the offset after the batch of an entry."""
+    return machine.disk.read(machine.segment(0)).index(b"entry %d" % index) + len(b"entry 1\1")
+
+
+def cut(machine: Machine, size: int) -> None:
+    machine.disk.truncate(machine.segment(0), size)
+
+
+def read_indexes(machine: Machine) -> list[int]:
+    return [item.index for item in read_log(machine.disk, DATA).read_entries()]
+
+
+def test_every_cut_that_loses_an_entry_after_a_clean_stop_is_refused():
+    machine = stopped()
+    for size in reversed(range(find_end(machine, LAST_INDEX))):
+        cut(machine, size)
+        with pytest.raises(CorruptionError, match="the entries up to 6 had been synced"):
+            machine.start()
+        assert machine.disk.size(machine.segment()) == size
+
+
+def test_cut_of_the_last_seal_loses_nothing():
+    machine = stopped()
+    cut(machine, find_end(machine, LAST_INDEX) + 10)
+    opened = machine.start()
+    assert (len(opened.entries), opened.identity.uncertain) == (LAST_INDEX, False)
+
+
+def test_cut_is_refused_after_a_crash_of_a_log_that_was_never_idle():
+    machine = Machine()
+    machine.start()
+    for index in range(1, 300):
+        machine.write([entry(index, data=b"entry %d" % index)])
+        machine.clock.advance(0.01)
+    machine.disk.crash()
+    cut(machine, find_end(machine, 190))
+    with pytest.raises(CorruptionError, match="the entries up to 200 had been synced"):
+        machine.start()
+
+
+def test_end_is_recorded_again_after_an_older_version_has_dropped_it():
+    machine = stopped()
+    vote = VoteFile(machine.disk, DATA)
+    vote.write(replace(vote.read(), log_end=LogEnd()))
+    machine.start()
+    machine.disk.crash()
+    cut(machine, find_end(machine, 3))
+    with pytest.raises(CorruptionError, match="cut short"):
+        machine.start()
+
+
+def test_every_changed_byte_before_the_snapshot_is_harmless():
+    original = stopped(snapshot_index=4)
+    for offset in range(find_end(original, 4)):
+        machine = Machine(original.disk.copy())
+        machine.disk.files[machine.segment()].cached[offset] ^= 1
+        assert read_indexes(machine)[-2:] == [5, 6], offset
+        assert [item.index for item in machine.start().entries] == [5, 6]
+        assert machine.store.damaged_segments == {1}
+
+
+def test_damage_in_the_first_entry_after_the_snapshot_is_refused():
+    machine = stopped(snapshot_index=4)
+    machine.disk.files[machine.segment()].cached[find_end(machine, 5) - 3] ^= 1
+    with pytest.raises(CorruptionError, match="record 1 of 1 is damaged"):
+        machine.start()
+    log = read_log(machine.disk, DATA, accepts_loss=True)
+    assert (log.last_index, "is damaged" in log.loss) == (4, True)
+
+
+@pytest.mark.parametrize("index", [2, LAST_INDEX])
+def test_damaged_seal_costs_no_entry(index):
+    machine = stopped()
+    machine.start()
+    machine.write([entry(7)])
+    machine.disk.crash()
+    machine.disk.files[machine.segment(0)].cached[find_end(machine, index) + 20] ^= 1
+    assert read_indexes(machine) == list(range(1, 8))
+    assert len(machine.start().entries) == 7
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_log_without_an_end_is_replaced_by_a_snapshot_that_has_its_known_entries(is_missing):
+    machine = stopped(snapshot_index=LAST_INDEX)
+    cut(machine, find_end(machine, 2))
+    if is_missing:
+        machine.disk.remove(machine.segment())
+    opened = machine.start()
+    assert (opened.base.index, opened.identity.uncertain) == (LAST_INDEX, True)
+    machine.write([entry(7)])
+    assert [item.index for item in machine.power_cycle().entries] == [7]
+    assert not machine.store.damaged_segments
+
+
+def test_log_from_the_first_entry_replaces_a_damaged_snapshot():
+    machine = stopped(snapshot_index=4)
+    (name,) = machine.disk.names(f"{DATA}/snap")
+    machine.disk.truncate(f"{DATA}/snap/{name}", 30)
+    opened = machine.start()
+    assert (opened.base.index, len(opened.entries)) == (0, LAST_INDEX)
+
+
+def test_directory_on_a_read_only_file_system_is_locked(tmp_path, monkeypatch):
+    path, node, tool, real_open = f"{tmp_path}/lock", RealFileSystem(), RealFileSystem(), os.open
+    node.lock(path)
+
+    def open_read_only(path, flags, *args):
+        if flags & (os.O_RDWR | os.O_WRONLY):
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), path)
+        return real_open(path, flags, *args)
+
+    monkeypatch.setattr(os, "open", open_read_only)
+    with pytest.raises(DirectoryLocked):
+        tool.lock(path)
+    node.unlock(path)
+    for _ in ("with the lock file", "without it"):
+        tool.lock(path)
+        tool.unlock(path)
+        (tmp_path / "lock").unlink(missing_ok=True)
