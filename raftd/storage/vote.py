@@ -67,6 +67,8 @@ class Identity(msgspec.Struct, frozen=True):
     - `positions` are the latest positions that other nodes have reported, and `reports_position`
       is whether this node may have reported its own (R36).
     - `is_retired` means that no node may use this directory again.
+    - `diverged_index` is the entry at which the state last differed from that of a majority. Only a
+      snapshot after that entry is valid.
 
     Older versions of raftd ignore and drop unknown fields.
     """
@@ -89,6 +91,7 @@ class Identity(msgspec.Struct, frozen=True):
     positions: dict[int, Position] = {}
     reports_position: bool = False
     is_retired: bool = False
+    diverged_index: Annotated[int, Since(10)] = 0
     log_end: Annotated[LogEnd, Since(10)] = LogEnd()
     committed: Annotated[tuple[int, int], Since(10)] = (0, 0)
 

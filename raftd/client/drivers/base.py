@@ -119,7 +119,7 @@ class Driver(ABC):
         """The cluster-assigned session number, or 0 before the first connection.
 
         If the cluster ends the session, all its jobs are released and the client starts a new
-        session with a different number.
+        session with a different number. A restored cluster can issue a number again.
         """
         with self._lock:
             return self.core.session

@@ -13,6 +13,7 @@ import msgspec
 from raftd.jobs.auth.users import Token
 from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.containers.idempotency_keys import KeyUse
+from raftd.jobs.containers.schedule_table import CompletedSchedule
 from raftd.jobs.model.group_data import GroupRules
 from raftd.jobs.model.job import JobState, StoredBody
 from raftd.jobs.model.tube import Lease
@@ -294,6 +295,14 @@ class SchedulesPiece(Piece, frozen=True, tag=27):
 
     last_version: int
     rows: list[ScheduleRow]
+
+
+class CompletedSchedulesPiece(Piece, frozen=True, tag=58):
+    """The one-time schedules that have run, oldest first: (name, record)."""
+
+    since = 10
+
+    rows: list[tuple[str, CompletedSchedule]]
 
 
 #: name, since, password, grants, tokens, quota, jobs_refilled_us, bytes_refilled_us
@@ -582,6 +591,7 @@ AnyPiece = (
     | PolicyRecordsPiece
     | FinishedPiece
     | SchedulesPiece
+    | CompletedSchedulesPiece
     | UserPiece
     | HoldersPiece
     | RecordsPiece

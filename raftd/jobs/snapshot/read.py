@@ -134,6 +134,8 @@ class Loader:
                 schedules.last_version = piece.last_version
                 for schedule_row in piece.rows:
                     schedules.add(Schedule(*schedule_row))
+            case p.CompletedSchedulesPiece():
+                schedules.completed.update(piece.rows)
             case p.UserPiece(row=user):
                 access.replace(user[0], User(*user[:4], dict(user[4]), *user[5:]))
             case p.HoldersPiece():

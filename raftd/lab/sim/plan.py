@@ -63,6 +63,7 @@ SEPARATELY_SEEDED_FAULTS: dict[str, float] = {
     "interrupted removal": 0.2,  # a leader fails between the two configurations of a removal
     "clock at a restart": 0.1,  # all nodes restart with temporarily wrong clocks
     "clock of the leader": 0.2,  # the leader's wall clock is wrong for a while
+    "scrub": 0.5,  # an operator starts a scrub, in which the nodes compare their whole states
     "damaged file": 0.5,  # a running voter's snapshot or segment is damaged; as "damaged disk"
     "damaged covered segment": 0.2,  # a stopped voter loses entries that are in its snapshot
     "cut after a stop": 0.05,  # a voter's log is cut short after a clean stop
@@ -137,6 +138,8 @@ class SimOptions(msgspec.Struct, frozen=True):
     has_small_disks: bool = False
     #: The value that all counters are about to pass (`aging.py`), or 0 for a new cluster.
     age: int = 0
+    #: Whether the run ends by changing the state of a node by force.
+    alters_state: bool = False
 
     def find_memory_limit(self, node: int) -> int:
         return self.max_memory_bytes if node % 2 else self.max_memory_bytes * 3 // 2
@@ -360,6 +363,7 @@ def draw(seed: int) -> SimOptions:
         level=FEATURE_LEVEL - 1 if "upgrade" in fault_rates and seed % 7 == 5 else FEATURE_LEVEL,
         has_small_disks=has_small_disks,
         age=age,
+        alters_state=seed % 3 == 0,
     )
     if options.sessions and seed % 4 == 1:
         return msgspec.structs.replace(options, users="plaintext" if seed % 8 == 1 else "tls")

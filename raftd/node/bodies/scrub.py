@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raftd.common.note import Note
+from raftd.node.comparison.reports import StateComparison
 from raftd.node.environment import Environment
 from raftd.node.snapshots.compaction import Compaction
 from raftd.node.state import NodeState
@@ -67,6 +68,7 @@ class Scrub:
         self,
         node: NodeState,
         compaction: Compaction,
+        comparison: StateComparison,
         environment: Environment,
         run_guarded: Callable[..., None],
         on_note: Callable[[Note], None],
@@ -76,6 +78,7 @@ class Scrub:
         self._node = node
         self._store = node.store
         self._limits = node.config.limits
+        self._comparison = comparison
         self._compaction = compaction
         self._repair = compaction.repair
         self._on_note = on_note
@@ -98,7 +101,7 @@ class Scrub:
         """Return the state of the current or last pass."""
         current, bodies = self._pass, self._node.machine.bodies
         return ScrubReport(
-            self._is_running,
+            self._is_running or self._comparison.is_running,
             current.finished_bytes + (current.files[-1].read_bytes if current.files else 0),
             current.total_bytes,
             current.damaged_files,
@@ -140,6 +143,7 @@ class Scrub:
             files, total_bytes, rate if is_limited else None, self._repair.repaired_jobs
         )
         self._pass.next_read_ms = self._now_ms
+        self._comparison.start()
         self._pass.is_checking_votes = True
         self._store.scrub_vote_file(partial(self._run_guarded, self._votes_checked, self._pass))
         self._continue(self._pass)

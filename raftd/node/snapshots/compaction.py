@@ -221,7 +221,7 @@ class Compaction:
         if raft.room.is_limited:
             self.check_disk_space()
         if is_due := raft.tick_count >= self._next_poll_tick:
-            self._incoming.discard(raft.log.commit_index)
+            self._incoming.discard(raft.reachable_index)
             self._poll_snapshot(machine)
         if is_due or machine.bodies.resident:
             self._bodies.poll()
@@ -231,6 +231,7 @@ class Compaction:
         # newer than the vote file, and the vote file would be rejected as stale on the next
         # startup.
         is_blocked = self.is_taking or self._is_removing or self._bodies.is_busy
+        is_blocked = is_blocked or self._node.is_hashing
         if is_blocked or not self._raft.writes.is_hard_state_durable or not machine.applied_index:
             return
         tick, newest = self._raft.tick_count, self._snapshots.newest
@@ -534,6 +535,7 @@ class Compaction:
 
     def _snapshot_verified(self, sender: int, snapshot: Snapshot, meta: Meta | None) -> None:
         cluster_id, log = self._store.identity.cluster_id, self._raft.log
+        is_applying = log.applied_index < log.commit_index and not self._raft.diverged_index
         if meta is None:
             self._on_note(
                 Note(f"the snapshot received from node {sender} is corrupted; requesting it again")
@@ -544,7 +546,7 @@ class Compaction:
             self._on_note(
                 Note(f"ignored a snapshot from node {sender}: wrong cluster {meta.cluster!r}")
             )
-        elif self._store.bodies.damaged and log.applied_index < log.commit_index:
+        elif self._store.bodies.damaged and is_applying:
             pass  # the entries may have the missing bodies, and the leader repeats its offer
         elif self._raft.begin_installation(snapshot):
             self._on_note(Note(f"loading snapshot at index {snapshot.index} from node {sender}"))
@@ -565,6 +567,7 @@ class Compaction:
             snapshot,
             meta,
             partial(self._run_guarded, self._snapshot_installed, snapshot, meta, machine),
+            keeps_log=self._raft.has_last_entry(snapshot),
         )
 
     def _snapshot_installed(self, snapshot: Snapshot, meta: Meta, machine: StateMachine) -> None:

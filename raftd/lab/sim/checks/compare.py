@@ -215,6 +215,9 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             ]
             for schedule in machine.schedules.by_name.values()
         ],
+        "completed schedules": [
+            (name, record.version) for name, record in machine.schedules.completed.items()
+        ],
         "finished": {
             id: tuple(job)
             for id, job in machine.policies.finished.jobs.items()
@@ -375,6 +378,9 @@ def describe_model(model: Model) -> list[Description]:
                 *(schedule[field] for field in ("paused", "next", "last", "job", "put", "skipped")),
             ]
             for name, schedule in model.schedules.items()
+        ],
+        "completed schedules": [
+            (name, schedule["version"]) for name, schedule in model.completed_schedules.items()
         ],
         "finished": {
             id: job for id, job in model.finished.items() if job[6] or model.now_ms < job[3]

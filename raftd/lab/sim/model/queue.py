@@ -167,6 +167,7 @@ class Model:
         self.had_groups: set[str] = set()
         self.schedules: dict[str, dict[str, Any]] = {}
         self.last_schedule = 0
+        self.completed_schedules: dict[str, dict[str, Any]] = {}
         #: Number of jobs that a policy has removed or dead-lettered.
         self.ended = {"died": 0, "expired": 0, "dropped": 0}
         #: Token, ID and operation of every applied session request.
