@@ -300,7 +300,7 @@ def test_sealed_segment_without_its_last_sector_has_an_uncertain_tail(size):
     machine.start()
     for index in range(1, 6):
         machine.write([entry(index, data=b"x" * size)])
-    machine.clock.advance(0.05)  # the log is sealed, but its end is not recorded yet
+    machine.clock.advance(0.05)  # a seal is written, but not the end of the log
     machine.disk.crash()
     data = machine.disk.files[machine.segment()].cached
     last = (len(data) - 1) // SECTOR_BYTES * SECTOR_BYTES

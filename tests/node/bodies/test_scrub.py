@@ -22,6 +22,11 @@ def scrub(cluster, node: int) -> ScrubReport:
     return cluster[node].scrub.report()
 
 
+def measure_files(cluster, node: int) -> int:
+    store = cluster[node].store
+    return store.bodies.size_bytes + store.log_bytes + store.snapshots.state_bytes
+
+
 def test_background_passes_repair_one_copy_after_another():
     cluster = with_backlog(40, scrub_interval_ms=2_000)
     for node in 1, 2, 3:
@@ -44,12 +49,13 @@ def test_background_pass_keeps_to_its_rate_but_ends_within_the_interval(bytes_pe
 
 def test_report_counts_the_repaired_jobs_and_the_files_that_remain():
     cluster = with_backlog(40)
-    store = cluster[1].store
-    total = store.bodies.size_bytes + store.log_bytes + store.snapshots.state_bytes
+    total = measure_files(cluster, 1)
     assert scrub(cluster, 1) == ScrubReport(False, total, total, 0, 0, 0)
     damage(cluster, 1, 3)
     for node in 1, 2, 3:
         damage(cluster, node, 15)
+    cluster.run(100)
+    total = measure_files(cluster, 1)
     assert scrub(cluster, 1) == ScrubReport(False, total, total, 2, 1, 1)
     assert cluster[1].repair.lost_ids == [15]
 

@@ -170,7 +170,7 @@ def test_full_follower_keeps_the_last_copy_of_a_job():
     asked = Asked(cluster, leader)  # a new snapshot would now need an entry, and so a quorum
     assert cluster.run(15_000, lambda: bool(asked.answers))
     cluster.crash(next(other for other in cluster.processes if other != leader))
-    damage(cluster, leader, ids[0])
+    damage(cluster, leader, ids[12])  # in a file that the first chunks do not reach
     cluster.start(node)
     assert cluster.run(10_000, lambda: bool(cluster[node].store.bodies.damaged))
     wait_until_caught_up(cluster, node)

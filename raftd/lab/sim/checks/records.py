@@ -178,8 +178,8 @@ class RunRecord:
         self.damaged_files: set[int] = set()
         #: The nodes whose log or snapshot has been damaged while their process was running.
         self.damaged_nodes: set[int] = set()
-        #: Whether a leader has been asked to check its files, and whether a body has been damaged
-        #: since then.
+        #: Whether a follower has requested a check of the leader's files, and whether a body has
+        #: been damaged since then.
         self.has_checked_files = self.is_check_outdated = False
         #: The reservations that a node has withheld from a client (`history.Withheld`).
         self.withheld: dict[tuple[int, int], bool] = {}

@@ -74,7 +74,7 @@ def _fsync_error_ignored(original: Any) -> Any:
     return sync
 
 
-@mutant("truncate on any CRC error", RecoveredLog, "add_damage", seed=1504)
+@mutant("truncate on any CRC error", RecoveredLog, "add_damage", seed=5)
 def _truncate_on_any_crc_error(original: Any) -> Any:
     return lambda self, *args, **options: None
 
@@ -91,9 +91,16 @@ def _one_vote_slot(original: Any) -> Any:
     return write
 
 
-@mutant("newest segment not recorded", VoteFile, "write", seed=44)
+@mutant(
+    "newest segment not recorded",
+    VoteFile,
+    "write",
+    focus=Focus({"client put": 100, "damaged disk": 6}, {"limits": {"segment_bytes": 1 << 20}}),
+)
 def _newest_segment_not_recorded(original: Any) -> Any:
-    return lambda self, identity: original(self, msgspec.structs.replace(identity, segment=0))
+    return lambda self, identity: original(
+        self, msgspec.structs.replace(identity, segment=0, log_end=LogEnd())
+    )
 
 
 @mutant(
