@@ -31,10 +31,10 @@ def test_scrub_repairs_damage_and_is_audited(cluster):
     cluster.damage(40, 2)
     result = cluster.operate("scrub", "--json")
     assert (result.returncode, result.stderr) == (0, "")
-    fields = itemgetter("read_bytes", "damaged_files", "repaired_jobs")
-    size = len(JOBS) * BODY_BYTES
-    rows = [fields(row["result"]) for row in json.loads(result.stdout)]
-    assert rows == [(size, 1, 1), (size, 1, 1), (size, 0, 0)]
+    rows = [row["result"] for row in json.loads(result.stdout)]
+    assert list(map(itemgetter("damaged_files", "repaired_jobs"), rows)) == [(1, 1), (1, 1), (0, 0)]
+    # The size of the log varies, and adds to that of the body files.
+    assert all(row["read_bytes"] == row["total_bytes"] > len(JOBS) * BODY_BYTES for row in rows)
     assert started_s - 1 <= cluster.read_metric("last_scrub_timestamp_seconds") <= time.time() + 1
     records = [json.loads(line) for line in cluster.administer("audit", "--json").splitlines()]
     assert (
