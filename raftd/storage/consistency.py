@@ -15,7 +15,7 @@ from raftd.storage.recovered_log import RecoveredLog, Tail
 from raftd.storage.snapshots import FoundSnapshot, Meta
 from raftd.storage.vote import Identity
 
-#: The explanation of a torn write, which cannot be told from a cut after the recorded end.
+#: The explanation of a torn write. A cut after the recorded end of the log looks the same.
 TORN_WRITE = (
     "This is normal after a crash: the write was not acknowledged, unless the disk has lost data "
     "that it had synced"
