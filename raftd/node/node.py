@@ -19,6 +19,7 @@ from raftd.limits import MAX_APPLY_BYTES
 from raftd.node.admin import Administration, OnResult
 from raftd.node.bodies.fetch_from_peer import BodyCopies
 from raftd.node.bodies.held_replies import HeldReplies
+from raftd.node.bodies.leader_check import LeaderCheck
 from raftd.node.bodies.reader import BodyReader
 from raftd.node.bodies.scrub import Scrub
 from raftd.node.comparison.rebuild import Rebuild
@@ -64,6 +65,8 @@ from raftd.wire.peer import (
     BodyRequest,
     ClockReply,
     ClockRequest,
+    FileCheckReply,
+    FileCheckRequest,
     Forward,
     ForwardRefused,
     Hello,
@@ -198,7 +201,16 @@ class Node(NodeState):
             observer.message_logged,
         )
         self.comparison.on_divergence = self.rebuild.start
-        self.scrub = Scrub(self, self.repair, self.comparison, environment, self._run_callback)
+        self.scrub = Scrub(
+            self,
+            self.compaction,
+            self.comparison,
+            environment,
+            self._run_callback,
+            observer.message_logged,
+        )
+        self._leader_check = LeaderCheck(self, self.scrub, self.levels, transport)
+        self.compaction.confirm_leader = self._leader_check.confirm
         self._administration = Administration(self.raft, transport.send)
         self.wall_clock = ClockSkewMonitor(
             self.raft, self._clocks, transport.send, observer.message_logged
@@ -418,6 +430,7 @@ class Node(NodeState):
             self.scrub.tick()
             self.comparison.poll()
             self.rebuild.poll()
+            self._leader_check.tick()
             self.positions.poll(now_ms)
             self._settings.poll()
             self.memory.poll()
@@ -475,6 +488,8 @@ class Node(NodeState):
             case StateReport():
                 self.comparison.receive(sender, message)
                 self.rebuild.peer_reported(sender, message.diverged_index)
+            case FileCheckRequest() | FileCheckReply():
+                self._leader_check.receive(sender, message)
             case _:
                 self.raft.step(sender, message)
         self.wake()

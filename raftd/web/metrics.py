@@ -126,7 +126,7 @@ class NodeCollector(Collector):
         yield _counter("raftd_damaged_body_files", text, node.store.bodies.damage_count)
         text = "Jobs for which this node has found no intact body on any connected member."
         yield _gauge("raftd_lost_jobs", text, len(node.repair.lost_ids))
-        text = "Unix time at which this process last checked all of its body files, or 0."
+        text = "Unix time at which this process last checked all of its files, or 0."
         yield _gauge("raftd_last_scrub_timestamp_seconds", text, round(node.scrub.completed_s or 0))
         age_s = node.compaction.backup_age_s
         backup_s = 0 if age_s is None else round(time.time() - age_s)

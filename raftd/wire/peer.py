@@ -155,6 +155,18 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True, tag=42):
     diverged_index: int
 
 
+class FileCheckRequest(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):
+    """Ask the leader to scrub its files, because the sender is about to give up its own."""
+
+    since = 10
+
+
+class FileCheckReply(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False):
+    """The leader has scrubbed its files, and needs no copy that the receiver has."""
+
+    since = 10
+
+
 class _ToLeader(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
     pass
 
@@ -197,6 +209,8 @@ PeerMessage = (
     | BodyRequest
     | BodyReply
     | StateReport
+    | FileCheckRequest
+    | FileCheckReply
 )
 
 _encoder = msgspec.msgpack.Encoder()

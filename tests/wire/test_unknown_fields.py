@@ -14,7 +14,7 @@ from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema.operations import Delete, Selection
 from raftd.schema.replies import OperationReply
 from raftd.wire import client, peer
-from tests.released.structs import find_structs, read_examples
+from tests.released.structs import find_structs, make_example, read_examples
 
 encode = msgspec.msgpack.encode
 #: Recorded bytes of each struct, with all of its fields.
@@ -35,7 +35,8 @@ replies = pytest.mark.parametrize("kind", [*get_args(client.NodeReply), *get_arg
 
 def recorded(kind: type[Any]) -> list[Any]:
     name = f"{kind.__module__}.{kind.__qualname__}"
-    return msgspec.msgpack.decode(bytes.fromhex(EXAMPLES[name].encoded))
+    example = EXAMPLES.get(name) or make_example(kind)  # a struct is recorded at its release
+    return msgspec.msgpack.decode(bytes.fromhex(example.encoded))
 
 
 @messages

@@ -64,6 +64,9 @@ SEPARATELY_SEEDED_FAULTS: dict[str, float] = {
     "clock at a restart": 0.1,  # all nodes restart with temporarily wrong clocks
     "clock of the leader": 0.2,  # the leader's wall clock is wrong for a while
     "scrub": 0.5,  # an operator starts a scrub, in which the nodes compare their whole states
+    "damaged file": 0.5,  # a running voter's snapshot or segment is damaged; as "damaged disk"
+    "damaged covered segment": 0.2,  # a stopped voter loses entries that are in its snapshot
+    "cut after a stop": 0.05,  # a voter's log is cut short after a clean stop
 }
 #: Faults of the runs with large bodies. They are seeded separately too, and enabled more often.
 BODY_FAULTS: dict[str, float] = {

@@ -19,12 +19,12 @@ from raftd.raft.messages import (
     RequestVote,
     RequestVoteReply,
 )
-from raftd.raft.ready import NO_BASE, Persist
+from raftd.raft.ready import Persist
 from raftd.storage.consistency import recover_log
-from raftd.storage.inspect import find_snapshots
 from raftd.storage.log import SegmentedLog
+from raftd.storage.snapshots import find_newest
 from raftd.storage.vote import Identity, VoteFile
-from raftd.wire.peer import Forward, PeerMessage
+from raftd.wire.peer import FileCheckRequest, Forward, PeerMessage
 
 #: Number of acknowledgements between disk checks, which are expensive.
 _DISK_CHECK_INTERVAL = 50
@@ -36,6 +36,7 @@ def check_recovery(run: RunRecord, process: Process, record: ProcessRecord) -> N
     Entries may be missing only if the node reports an uncertain log tail.
     """
     node, opened = run.nodes[process.node_id], process.opened
+    run.damaged_nodes.discard(process.node_id)
     require(
         opened.identity.term >= node.durable_term,
         "I9",
@@ -103,6 +104,7 @@ def check_recovered_tail(
 def check_message(run: RunRecord, process: Process, to: int, message: PeerMessage) -> None:
     """Check that an outgoing message acknowledges only durable state (I8)."""
     node = run.nodes[process.node_id]
+    run.has_checked_files |= type(message) is FileCheckRequest
     if isinstance(message, AppendEntriesReply | Forward):
         _check_incarnation(run, process.node_id, message.incarnation)
     if type(message) is AppendEntriesReply:
@@ -196,16 +198,12 @@ def _read_durable_entries(run: RunRecord, node: int) -> tuple[int, list[Entry]]:
     """Return the snapshot index and the later entries that would survive a power failure."""
     disk, directory = run.disks[node].after_power_loss(), f"data/{node}"
     identity = VoteFile(disk, directory).read() or Identity()
-    base = NO_BASE
-    for snapshot in find_snapshots(disk, directory, verify=False):
-        if snapshot.meta is None:
-            raise Violation(f"I8: node {node} has an unreadable snapshot: {snapshot.problem}")
-        base = snapshot.meta.base
     try:
+        snapshot = find_newest(disk, f"{directory}/snap")
         # With the default limits, recovery keeps all entries of a simulated log in memory.
         log = SegmentedLog(disk, f"{directory}/log", bytes)
-        on_disk = recover_log(disk, directory, identity, base, log)
-        return base.index, list(on_disk.newest_entries) if on_disk.contains_base else []
+        on_disk = recover_log(disk, directory, identity, snapshot, log)
+        return snapshot.base.index, list(on_disk.newest_entries) if on_disk.contains_base else []
     except CorruptionError as error:
         raise Violation(f"I8: node {node} could not start after a power failure: {error}") from None
 
@@ -213,6 +211,8 @@ def _read_durable_entries(run: RunRecord, node: int) -> tuple[int, list[Entry]]:
 def _check_log_file(run: RunRecord, process: Process, index: int) -> None:
     """Inspect the simulated disk to verify that an entry would survive a power failure."""
     node, record = process.node_id, run.processes[process]
+    if node in run.damaged_nodes:
+        return
     base_index, entries = _read_durable_entries(run, node)
     position = index - base_index - 1
     require(

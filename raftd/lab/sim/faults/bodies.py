@@ -22,7 +22,7 @@ def damage_file(sim: Simulation, fault: Fault) -> bool:
         disk.cut_off(path, offset * kind)
     else:
         disk.flip_bit(path, offset)
-    sim.checks.damaged_files.add(number)
+    sim.checks.body_file_damaged(number)
     return True
 
 
@@ -42,8 +42,21 @@ def damage_all_copies(sim: Simulation, fault: Fault) -> bool:
         if node != spared and job is not None and isinstance(body := job.body, StoredBody):
             path = body_path(process.store.bodies.directory, body.file)
             sim.disks[node].flip_bit(path, body.offset + fault.random_values[3] % body.size_bytes)
-            sim.checks.damaged_files.add(body.file)
+            sim.checks.body_file_damaged(body.file)
     return True
+
+
+def damage_on_leader(sim: Simulation) -> None:
+    """Flip a bit in the leader's copy of the oldest job, which a full follower gives up first."""
+    leader = sim.running.get(sim.leader() or 0)
+    if leader is None or sim.checks.model.level < VERSION_0_4_LEVEL:
+        return
+    for _, job in sorted(leader.node.machine.jobs.items()):
+        if isinstance(body := job.body, StoredBody):
+            path = body_path(leader.store.bodies.directory, body.file)
+            sim.disks[leader.node_id].flip_bit(path, body.offset)
+            sim.checks.body_file_damaged(body.file)
+            return
 
 
 def fail_reads(sim: Simulation, fault: Fault) -> bool:
