@@ -12,6 +12,8 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = sorted(
     str(path.parent.relative_to(ROOT)) for path in (ROOT / "raftd").rglob("__init__.py")
 )
+#: `raftd/bench` only keeps a released name working, and has no design to explain.
+TOP_LEVEL = [name for name in PACKAGES if name.count("/") == 1 and name != "raftd/bench"]
 #: A module, a document, or a folder with a trailing slash.
 _PATH = re.compile(r"`(\w[\w/.-]*(?:\.py|\.md|/))`")
 
@@ -20,7 +22,7 @@ def read_docstring(package: str) -> str:
     return ast.get_docstring(ast.parse((ROOT / package / "__init__.py").read_text()))
 
 
-@pytest.mark.parametrize("package", [name for name in PACKAGES if name.count("/") == 1])
+@pytest.mark.parametrize("package", TOP_LEVEL)
 def test_top_level_package_is_explained_in_ten_to_thirty_lines(package):
     assert 10 <= len(read_docstring(package).splitlines()) <= 30
 

@@ -34,7 +34,7 @@ class DirectoryState(SavedState):
     def load(self, drops_damaged_jobs: bool, warn: Callable[[str], None]) -> Meta:
         """Load the state, verify its bodies and return its metadata. Raises RaftdError or OSError.
 
-        `warn` is called if jobs are dropped, or acknowledged entries may be missing.
+        `warn` is called if jobs are dropped, entries may be missing, or the state has diverged.
         """
         log, machine = self._log, self.machine
         if log.loss:
@@ -44,6 +44,8 @@ class DirectoryState(SavedState):
                 f"the last {log.tail.size} bytes of the log are damaged ({log.tail.reason}): any "
                 "entries they contain are left out, even if they were acknowledged"
             )
+        if 0 < log.identity.diverged_index >= (log.meta.index if log.meta is not None else 0):
+            warn("this is the state of a node that differed from the majority of its cluster")
         replay(RealFileSystem(), self._directory, log, machine, self._write_resident)
         if not machine.applied_index:
             raise CommandRefused(f"{self._directory} has no log entries: there is nothing to save")

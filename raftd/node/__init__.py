@@ -24,6 +24,6 @@ Read the files in this order:
 3. `gateway/`, `leader/` and `replica.py`: a command's path into the log and back to its client.
 4. `linearizable_reads.py`, `admin.py` and `request_numbers.py`: requests that are not client
    commands.
-5. `snapshots/`, `bodies/`, `comparison/`, `peers/`, `auto_membership/`, `wall_clock.py` and
-   `monitoring/`, in any order.
+5. `snapshots/`, `bodies/`, `peers/`, `auto_membership/`, `wall_clock.py` and `monitoring/`, in any
+   order.
 """

@@ -22,8 +22,6 @@ from raftd.node.bodies.held_replies import HeldReplies
 from raftd.node.bodies.leader_check import LeaderCheck
 from raftd.node.bodies.reader import BodyReader
 from raftd.node.bodies.scrub import Scrub
-from raftd.node.comparison.rebuild import Rebuild
-from raftd.node.comparison.reports import StateComparison
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment, Observer, Transport
 from raftd.node.gateway.job_waits import JobWaits
@@ -38,6 +36,8 @@ from raftd.node.monitoring.memory_use import MemoryMonitor
 from raftd.node.monitoring.peer_status import Statuses
 from raftd.node.monitoring.settings_drift import SettingsCheck
 from raftd.node.peers.admission import Admission
+from raftd.node.peers.comparison.rebuild import Rebuild
+from raftd.node.peers.comparison.reports import StateComparison
 from raftd.node.peers.feature_levels import FeatureLevels
 from raftd.node.peers.rollback_detection import Positions
 from raftd.node.replica import Replica

@@ -9,8 +9,8 @@ from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level
 from raftd.node.bodies.held_replies import HeldReplies
-from raftd.node.comparison.reports import StateComparison
 from raftd.node.environment import Observer
+from raftd.node.peers.comparison.reports import StateComparison
 from raftd.node.state import NodeState
 from raftd.raft.membership import decode
 from raftd.raft.messages import Entry, EntryKind

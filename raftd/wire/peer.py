@@ -140,7 +140,7 @@ class BodyReply(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
 
 
 class StateReport(msgspec.Struct, frozen=True, array_like=True, tag=42):
-    """The newest hashes of the sender's state, by log index (`node/comparison`).
+    """The newest hashes of the sender's state, by log index (`node/peers/comparison`).
 
     `is_hashing` means that another digest is in progress. `digest_due_ms` is the log time of the
     next digest, or 0. A `diverged_index` other than 0 requests a snapshot after that entry.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import threading
 import time
@@ -15,6 +16,7 @@ from raftd.lab.chaos.python_clients import ClientWorkload
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalNode, wait_for
 from raftd.wire.client import Status, StatusRequest
+from tests.cli.harness import run
 from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster
 from tests.released.versions import RELEASED, extract_source
@@ -130,6 +132,8 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, tmp_path_factory, 
             assert levels() == {level}
         cluster.replace(1, False)
         wait_for(lambda: levels() == {FEATURE_LEVEL}, description="the new feature level")
+        scrubbed = run("scrub", "--json", "--url", url)
+        assert [row["result"]["state"] for row in json.loads(scrubbed.stdout)] == ["agrees"] * 3
         producer.stop()
         jobs.stop_putting()
         wait_for(lambda: jobs.is_done, 60, "the end of the work")
@@ -146,6 +150,7 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, tmp_path_factory, 
                     assert (job.id, job.body) == (id, body)
         assert int(client.stats()["current-jobs-ready"]) == producer.count
         client.close()
+        assert not any("troubleshooting states" in cluster.log(node) for node in cluster.nodes)
     assert jobs.problems == []
     assert producer.count > 100
     assert producer.longest_s < MAX_PAUSE_S

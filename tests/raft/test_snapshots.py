@@ -1,4 +1,4 @@
-"""Snapshots, purged logs and slow followers: rules R29 to R31."""
+"""Snapshots, purged logs, slow followers and diverged states: rules R29 to R31, and R38."""
 
 from __future__ import annotations
 
@@ -375,3 +375,35 @@ def test_append_entries_with_an_invalid_configuration_are_ignored():
     acknowledge_chunk(leader, -5)
     acknowledge_chunk(leader, SNAPSHOT_BYTES + 1)
     assert leader.raft.ready().fetches == []
+
+
+# -- diverged states --------------------------------------------------------------------------
+
+
+def test_r38_diverged_follower_stores_entries_and_keeps_them_with_a_later_snapshot():
+    cluster = Cluster(3)
+    cluster.elect(1)
+    cluster.tick(T // 2)
+    diverged_index = cluster[3].diverged_index = cluster[3].log.applied_index
+    cluster.dead.add(2)
+    cluster.put(1, b"in the snapshot")
+    cluster.peers[1].compact(cluster[1].log.applied_index)
+    last_index = cluster.put(1, b"after the snapshot")
+    cluster.tick(T // 2)
+    assert cluster[3].log.commit_index == last_index
+    assert cluster[3].log.applied_index == diverged_index
+
+    cluster[1].replication.divergence_reported(3, diverged_index)
+    cluster.tick(T // 2)
+    assert (cluster[3].diverged_index, cluster[3].log.offset) == (0, 0)
+    assert cluster.peers[3].applied[-1].data == b"after the snapshot"
+    assert b"in the snapshot" not in [entry.data for entry in cluster.peers[3].applied]
+
+
+def test_r38_diverged_leader_sends_no_snapshot_and_transfers_leadership():
+    cluster = cluster_with_lagging_node()
+    cluster[1].diverged_index = cluster[1].log.applied_index
+    cluster.restart(3)
+    cluster.tick(2 * T)
+    assert cluster.leaders() == [2]
+    assert {sender for sender, _, sent in cluster.delivered if type(sent) is InstallSnapshot} == {2}

@@ -1,9 +1,10 @@
-"""`raftd scrub`: make all members check and repair their files now."""
+"""`raftd scrub`: make all members check their files and compare their states now."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 
 import click
@@ -36,9 +37,22 @@ from raftd.wire.client import (
     Status,
     StatusRequest,
 )
+from raftd.wire.client.status import Agreement
 
 _POLL_INTERVAL_S = 0.1
-_HEADINGS = ("node", "read", "damaged files", "repaired jobs", "jobs without an intact copy")
+_HEADINGS = (
+    "node",
+    "read",
+    "damaged files",
+    "repaired jobs",
+    "jobs without an intact copy",
+    "state",
+)
+_STATE_PROBLEMS: dict[Agreement | None, str] = {
+    "diverged": "differed from that of a majority; the node keeps a copy of it, and is rebuilt",
+    "disputed": "differs from that of another node, and no majority agrees",
+    "not compared": "could not be compared with that of a majority; try again when no node lags",
+}
 
 
 @dataclass
@@ -46,6 +60,7 @@ class _Member:
     """The scrub of a member. It has ended with an `error` unless that is empty."""
 
     node: int
+    address: HostPort | None = None
     connection: AdminConnection | None = None
     error: str = ""
     status: ScrubStatus | None = None
@@ -56,48 +71,64 @@ class _Member:
     def is_pending(self) -> bool:
         return not self.error and (self.status is None or self.status.is_running)
 
-    def poll(self, timeout_s: float) -> None:
-        """Start the scrub, or update its status. Give up after `timeout_s` without progress."""
+    def poll(self, cluster: ClusterClient) -> None:
+        """Start the scrub, or update its status. Give up after the timeout without progress."""
+        timeout_s = cluster.timeout_s
         try:
-            status = self._request_status()
+            status = self._request_status(should_start=self.status is None)
         except RaftdError as error:
-            self.error = str(error)
-            return
+            if (diverged := self._ask_if_diverged(cluster)) is None:
+                self.error = str(error)
+                return
+            status = diverged
         if status != self.status:
             self.status, self.changed_s = status, time.monotonic()
         elif time.monotonic() - self.changed_s >= timeout_s:
             self.error = f"its scrub has made no progress for {timeout_s:g} s; see its log"
 
-    def _request_status(self) -> ScrubStatus:
+    def _ask_if_diverged(self, cluster: ClusterClient) -> ScrubStatus | None:
+        """Return the status if the node has closed the connection because it has diverged."""
+        assert self.address is not None
+        with suppress(RaftdError):
+            self.connection = cluster.enter_context(cluster.connect_to(self.address))
+            if (status := self._request_status(should_start=False)).state == "diverged":
+                return status
+        return None
+
+    def _request_status(self, should_start: bool) -> ScrubStatus:
         assert self.connection is not None
-        reply = self.connection.send_request(ScrubRequest(2, self.status is None)).reply
+        reply = self.connection.send_request(ScrubRequest(2, should_start)).reply
         if isinstance(reply, Failed) and reply.outcome is AdminOutcome.INVALID:
             raise CommandRefused("its version of raftd cannot scrub; upgrade it")
         return check_reply(reply, ScrubStatus)
 
 
-@click.command(short_help="Check and repair the files of all nodes.")
+@click.command(short_help="Check and repair the files and states of all nodes.")
 @admin_options(60.0)
 @json_rows("array")
 def scrub(cluster: ClusterClient, form: JsonFormat | None) -> None:
     """Make all members read and repair their log, snapshots, vote file and body files now.
 
     A node replaces a damaged log or snapshot with a new snapshot, and damaged bodies with the
-    copies of other nodes. Nodes also do this in the background, at a lower rate. They continue if
-    the command is interrupted. --timeout also limits the time without progress on a node.
+    copies of other nodes. The nodes also compare their states, and rebuild a node that differs from
+    a majority.
 
-    Exit with status 1 if a job has no intact copy, a file could not be repaired, or a member could
-    not be checked.
+    Nodes also do this in the background, at a lower rate. They continue if the command is
+    interrupted. --timeout also limits the time without progress on a node.
+
+    Exit with status 1 if a job has no intact copy, a file could not be repaired, states differ, or
+    a member could not be checked.
     """
     members = _connect(cluster)
     with progress_bar("scrubbing", in_bytes=True) as progress:
-        _run(members, cluster.timeout_s, progress)
+        _run(members, cluster, progress)
     results = {each.node: each.status for each in members if each.status and not each.error}
     if form is not None:
         print_rows(map(_as_fields, members), form, is_indented=True)
     elif results:
         print_table(build_table(_HEADINGS, map(_row, results, results.values()), _HEADINGS, gap=2))
     problems = [f"node {each.node} was not checked: {each.error}" for each in members if each.error]
+    problems += _find_differences(results)
     problems += _find_damage(results)
     for line in problems:
         print_error(line)
@@ -125,11 +156,11 @@ def _connect(cluster: ClusterClient) -> list[_Member]:
     addresses = list(dict.fromkeys(cluster.addresses + listed))
     with ThreadPoolExecutor(max_workers=len(addresses)) as threads:
         found = dict(zip(addresses, threads.map(identify, addresses), strict=True))
-    connections: dict[int, AdminConnection] = {}
-    for result in found.values():
+    reached: dict[int, _Member] = {}
+    for endpoint, result in found.items():
         if isinstance(result, tuple) and result[1].cluster_id == configuration.cluster_id:
-            connections.setdefault(result[1].node, result[0])
-    members = [_Member(node, connections.get(node)) for node in sorted(configuration.states)]
+            reached.setdefault(result[1].node, _Member(result[1].node, endpoint, result[0]))
+    members = [reached.get(node) or _Member(node) for node in sorted(configuration.states)]
     for member in members:
         if member.connection is None:
             member.error = "its client listener is unknown; add its address to --url"
@@ -143,12 +174,12 @@ def _connect(cluster: ClusterClient) -> list[_Member]:
     return members
 
 
-def _run(members: list[_Member], timeout_s: float, progress: Progress) -> None:
+def _run(members: list[_Member], cluster: ClusterClient, progress: Progress) -> None:
     """Scrub the members at the same time, and wait until each has finished or failed."""
     while True:
         for member in members:
             if member.is_pending:
-                member.poll(timeout_s)
+                member.poll(cluster)
         if not any(member.is_pending for member in members):
             return
         statuses = [member.status for member in members if member.status and not member.error]
@@ -161,7 +192,8 @@ def _run(members: list[_Member], timeout_s: float, progress: Progress) -> None:
 
 def _row(node: int, status: ScrubStatus) -> tuple[object, ...]:
     size = format_size(status.read_bytes)
-    return node, size, status.damaged_files, status.repaired_jobs, status.lost_jobs
+    counts = (status.damaged_files, status.repaired_jobs, status.lost_jobs)
+    return node, size, *counts, status.state or "–"
 
 
 def _as_fields(member: _Member) -> dict[str, object]:
@@ -171,6 +203,13 @@ def _as_fields(member: _Member) -> dict[str, object]:
     fields = msgspec.structs.asdict(member.status)
     del fields["is_running"]
     return {"node": member.node, "result": fields}
+
+
+def _find_differences(results: dict[int, ScrubStatus]) -> Iterator[str]:
+    """Yield a line for each node whose state does not agree with that of a majority."""
+    for node, status in results.items():
+        if problem := _STATE_PROBLEMS.get(status.state):
+            yield f"the state of node {node} {problem} (see `raftd docs troubleshooting states`)"
 
 
 def _find_damage(results: dict[int, ScrubStatus]) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The hashes by which nodes compare their states (`raftd/node/comparison`).
+"""The hashes by which nodes compare their states (`raftd/node/peers/comparison`).
 
 Nodes that have applied the same entries have the same hashes, regardless of their versions, their
 restarts, the locations of their bodies and the order of their tables. A change to either hash

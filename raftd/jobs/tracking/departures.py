@@ -1,6 +1,6 @@
 """All the ways in which a job can leave the queue (docs/reference/rules.md: Departures).
 
-`placement.remove` requires one of them, counts it, and records its outcome (I62). A job that dies
+`placement.remove` requires one of them, counts it, and records its outcome (I61). A job that dies
 or is buried does not leave the queue.
 """
 

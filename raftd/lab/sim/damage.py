@@ -31,5 +31,5 @@ class DamageRecord:
         if len(self.kinds) == 1 and self.kinds[0].endswith("vote"):
             return "refuses to start with one corrupted slot of its vote file"
         if set(self.kinds) == {COVERED}:
-            return "refuses to start although its snapshot has the damaged entries (I60)"
+            return "refuses to start although its snapshot has the damaged entries (I59)"
         return None

@@ -2,7 +2,7 @@
 
 For twenty simulated seconds, the seed's plan injects faults and sends requests, and invariants are
 checked after every step. The faults then stop, and the cluster must recover
-(`checks/convergence.py`).
+(`checks/final/convergence.py`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 from raftd.lab.sim.auto_membership.run import run_with_slots
 from raftd.lab.sim.auto_membership.world import SlotWorld
 from raftd.lab.sim.checks import Violation
-from raftd.lab.sim.checks.convergence import ConvergenceCheck
+from raftd.lab.sim.checks.final.convergence import ConvergenceCheck
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.faults import inject
 from raftd.lab.sim.plan import FAULT_MS, Event, SimOptions

@@ -1,4 +1,4 @@
-"""The check of the leader's files that precedes a full follower's removal of its own (I61).
+"""The check of the leader's files that precedes a full follower's removal of its own (I60).
 
 A full follower must give up body files before it can receive their replacements, and may have the
 last intact copy of a job. It therefore asks the leader to scrub first. The leader repairs any

@@ -14,8 +14,8 @@ from functools import partial
 from typing import NamedTuple
 
 from raftd.common.note import Note
-from raftd.node.comparison.reports import StateComparison
 from raftd.node.environment import Environment
+from raftd.node.peers.comparison.reports import StateComparison
 from raftd.node.snapshots.compaction import Compaction
 from raftd.node.state import NodeState
 from raftd.storage.file_check import FileCheck

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftd.node.comparison.rebuild import DIVERGED
 from raftd.node.node import Node
+from raftd.node.peers.comparison.rebuild import DIVERGED
 from raftd.node.snapshots.disk_space import DISK_FULL
 
 

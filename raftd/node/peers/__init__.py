@@ -1,4 +1,4 @@
-"""The peers that a node dials and accepts.
+"""The peers that a node dials and accepts, and with which it compares its state.
 
 Raft assumes that a node never forgets its votes or the entries that it has acknowledged. A wiped,
 restored or cloned disk violates that assumption, so a peer's hello is checked before any of its
@@ -6,5 +6,5 @@ messages reach Raft (R28, R36).
 
 Read `admission.py` for the checks of identity, then `rollback_detection.py` for outdated disks.
 `feature_levels.py` tracks the peers' feature levels, and `dialling.py` selects the peers to connect
-to.
+to. `comparison/` finds a node whose state differs from that of its peers.
 """

@@ -135,7 +135,8 @@ async def scrub(connection: ClientConnection, clock: Clock, request: w.ScrubRequ
         node.scrub.start()
         node.wake()
     lost_ids = node.repair.lost_ids
-    return w.ScrubStatus(*node.scrub.report(), len(lost_ids), lost_ids[:MAX_LOST_IDS_LISTED])
+    listed_ids = lost_ids[:MAX_LOST_IDS_LISTED]
+    return w.ScrubStatus(*node.scrub.report(), len(lost_ids), listed_ids, node.comparison.result)
 
 
 def describe_members(node: Node) -> w.Members:

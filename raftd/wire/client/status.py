@@ -9,7 +9,7 @@ import msgspec
 from raftd.schema.levels import Since
 from raftd.wire.client.base import BaseMessage, BaseRequest
 
-#: How a node's state compares with those of the other members (`node/comparison`).
+#: How a node's state compares with those of the other members (`node/peers/comparison`).
 Agreement = Literal["agrees", "diverged", "disputed", "not compared"]
 
 
@@ -125,6 +125,7 @@ class ScrubStatus(BaseMessage, frozen=True, tag=66):
 
     `unrepaired_files` are the `damaged_files` that are still in use. `lost_jobs` counts the jobs
     without an intact copy on a connected member, and `lost_ids` lists up to 10,000 of them.
+    `state` is None on a single node, and below feature level 10.
     """
 
     since = 9
@@ -137,3 +138,4 @@ class ScrubStatus(BaseMessage, frozen=True, tag=66):
     unrepaired_files: int
     lost_jobs: int
     lost_ids: list[int]
+    state: Annotated[Agreement | None, Since(10)] = None

@@ -69,7 +69,7 @@ def test_all_members_are_started_once_and_reported(hosts):
     result = run()
     assert (result.exit_code, result.stderr) == (0, "")
     rows = [line.split() for line in result.stdout.splitlines()[1:]]
-    assert rows == [[str(node), "5.0", "kB", "0", "0", "0"] for node in ADDRESSES]
+    assert rows == [[str(node), "5.0", "kB", "0", "0", "0", "–"] for node in ADDRESSES]
     assert [member.starts for member in hosts.values()] == [1, 1, 1]
 
 
@@ -113,3 +113,21 @@ def test_remaining_damage_is_reported_with_its_remedy(hosts):
     assert lost == "raftd: node 1 found no intact copy of jobs 4-5, 9 and 2 more"
     assert "node 2 could not repair 1 of its files" in unrepaired
     assert "`raftd delete ID`" in remedy
+
+
+@pytest.mark.parametrize(
+    ("replies", "problem"),
+    [
+        ((RUNNING, NoReply("closed"), replace(CLEAN, state="diverged")), "and is rebuilt"),
+        ((NoReply("closed"), replace(CLEAN, state="diverged")), "and is rebuilt"),
+        ((replace(CLEAN, state="disputed"),), "no majority agrees"),
+        ((replace(CLEAN, state="not compared"),), "could not be compared"),
+    ],
+)
+def test_state_that_does_not_agree_is_reported(hosts, replies, problem):
+    hosts["host2"] = Member(2, *replies)
+    result = run()
+    assert result.exit_code == 1
+    (line,) = result.stderr.splitlines()
+    assert "the state of node 2" in line
+    assert problem in line

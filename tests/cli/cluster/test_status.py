@@ -97,3 +97,12 @@ def test_config_shows_new_members_and_omits_removed_nodes(monkeypatch):
     cluster = SimpleNamespace(config="cluster.yaml", addresses=[running, failed, removed])
     assert list(status._collect(cluster, [])) == [running, failed, added]
     assert removed in status._collect(cluster, [removed])
+
+
+def test_diverged_and_disputed_states_are_reported():
+    diverged = status._with_failures(STATUS, SnapshotFailures(0, 0, is_diverged=True))
+    assert "is being rebuilt" in render_table(diverged)
+    disputed = status._with_failures(STATUS, SnapshotFailures(0, 0, disputed_with=(3,)))
+    assert f"nodes {STATUS.node}, 3 have different states" in render_table(disputed)
+    (row,) = status.as_fields({ADDRESS: disputed})
+    assert (row["status"]["is_diverged"], row["status"]["disputed_with"]) == (False, (3,))

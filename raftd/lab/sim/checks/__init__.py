@@ -6,8 +6,7 @@ expensive, so they run less often.
 
 Read `records.py`, `by_index.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and
 `log_time.py` check consensus, and `states.py`, `compare.py`, `bodies.py`, `waits.py`,
-`comparison.py` and `access.py` check the queue. `convergence.py`, `history.py`, `full_disks.py`,
-`damaged_jobs.py` and `altered_state.py` run at the end.
+`comparison.py` and `access.py` check the queue. `final/` and `history.py` run at the end.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checks on the durability of body files and the content of loaded bodies (I43, I44, I54, I61)."""
+"""Checks on the durability of body files and the content of loaded bodies (I43, I44, I54, I60)."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def _check_leader_has_copies(run: RunRecord, process: Process, numbers: list[int
                 or run.find_body(copy.body) != run.find_body(body)
                 or has_intact_copy(run, leader, copy)
                 or not has_intact_copy(run, process, job),
-                "I61",
+                "I60",
                 f"node {process.node_id} gave up job {job.id}, whose copy on the leader is damaged",
             )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftd.lab.sim.checks.records import RunRecord, require
 from raftd.lab.sim.environment.process import Process
-from raftd.node.comparison.verdict import Verdict
+from raftd.node.peers.comparison.verdict import StateVerdict
 from raftd.storage.inspect import find_snapshots
 from raftd.storage.vote import VoteFile
 
@@ -14,7 +14,7 @@ def watch_verdicts(run: RunRecord, process: Process) -> None:
     comparison, node = process.node.comparison, process.node_id
     judge = comparison.judge
 
-    def checked() -> tuple[Verdict, Verdict]:
+    def checked() -> tuple[StateVerdict, StateVerdict]:
         verdicts = judge()
         for verdict in verdicts:
             require(

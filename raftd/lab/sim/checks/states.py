@@ -318,18 +318,18 @@ def _check_memory_counts(machine: StateMachine, node: int) -> None:
 
 
 def _check_departures(model: Model, machine: StateMachine, node: int) -> None:
-    """Check that each job is in the queue, or has been counted and has an outcome (I62)."""
+    """Check that each job is in the queue, or has been counted and has an outcome (I61)."""
     counts, present = Counter(machine.tracking.departures), len(machine.jobs)
     require(
         machine.level < DEPARTURES_LEVEL or model.added == present + counts.total(),
-        "I62",
+        "I61",
         f"of {model.added} jobs, node {node} has {present} and counts {counts.total()} departures",
     )
     expected = Counter(departure for _, departure in model.departures)
-    require(counts == expected, "I62", f"node {node} counts {+counts}, not {expected}")
+    require(counts == expected, "I61", f"node {node} counts {+counts}, not {expected}")
     for id, departure in model.departures:
         if id not in machine.jobs and machine.tracking.endings.find(id) is None:
-            raise Violation(f"I62: job {id} ({departure}) has no outcome on node {node}")
+            raise Violation(f"I61: job {id} ({departure}) has no outcome on node {node}")
 
 
 def _compare_job_events(run: RunRecord) -> None:

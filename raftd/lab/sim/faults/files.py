@@ -12,7 +12,7 @@ from raftd.storage.inspect import find_segments, find_snapshots
 
 
 def damage_running_node(sim: Simulation, fault: Fault) -> bool:
-    """Damage a snapshot or a closed segment of a running node, which sometimes scrubs (I60)."""
+    """Damage a snapshot or a closed segment of a running node, which sometimes scrubs (I59)."""
     process = _find_victim(sim, fault)
     if process is None or (log := process.node.raft.log).applied_index < log.submitted_index:
         return False  # a node exits if it cannot read an entry that it has not applied
@@ -27,7 +27,7 @@ def damage_running_node(sim: Simulation, fault: Fault) -> bool:
 
 
 def damage_covered_segment(sim: Simulation, fault: Fault) -> bool:
-    """Power off a node, and damage a segment that only has entries of its snapshot (I60)."""
+    """Power off a node, and damage a segment that only has entries of its snapshot (I59)."""
     process = _find_victim(sim, fault)
     if process is None:
         return False

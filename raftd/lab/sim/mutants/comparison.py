@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from raftd.jobs.state import Queue
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
-from raftd.node.comparison import digests, reports, verdict
+from raftd.node.peers.comparison import digests, reports, verdict
 from raftd.raft.core import Raft
 from raftd.storage import store
 from raftd.storage.store import Store

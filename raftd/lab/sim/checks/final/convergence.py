@@ -18,9 +18,9 @@ import msgspec
 
 from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.lab.sim.checks import Violation, history
-from raftd.lab.sim.checks.altered_state import check_altered_state
-from raftd.lab.sim.checks.damaged_jobs import check_damaged_jobs, check_files_replaced
-from raftd.lab.sim.checks.full_disks import check_full_disks
+from raftd.lab.sim.checks.final.altered_state import check_altered_state
+from raftd.lab.sim.checks.final.damaged_jobs import check_damaged_jobs, check_files_replaced
+from raftd.lab.sim.checks.final.full_disks import check_full_disks
 from raftd.lab.sim.checks.limits import check_drains
 from raftd.lab.sim.checks.states import compare_states
 from raftd.lab.sim.environment.process import Process

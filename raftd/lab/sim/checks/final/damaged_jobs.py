@@ -1,4 +1,4 @@
-"""Check the end of a run with damaged files: only the jobs without a copy are lost (I54, I55, I60).
+"""Check the end of a run with damaged files: only the jobs without a copy are lost (I54, I55, I59).
 
 The requests for jobs follow the history check, so they are not recorded.
 """
@@ -38,12 +38,12 @@ def check_files_replaced(sim: Simulation, process: Process) -> None:
     for _ in range(2):
         has_started = False
         process.call_soon(start)
-        sim.wait(_TIMEOUT_MS, is_finished, lambda: f"I60: node {node} keeps its damaged files")
+        sim.wait(_TIMEOUT_MS, is_finished, lambda: f"I59: node {node} keeps its damaged files")
     try:
         problems = read_log(sim.disks[node], process.store.directory).problems
     except CorruptionError as error:
-        raise Violation(f"I60: node {node} could not start after a scrub: {error}") from None
-    require(not problems, "I60", f"a scrub of node {node} has left damage: {problems}")
+        raise Violation(f"I59: node {node} could not start after a scrub: {error}") from None
+    require(not problems, "I59", f"a scrub of node {node} has left damage: {problems}")
     sim.count_event("(damaged files replaced)")
 
 

@@ -101,7 +101,7 @@ class Digests:
         self._on_change()
 
     def poll(self, reports: Collection[StateReport | None]) -> None:
-        """Advance the comparison. `reports` has an item for each connected peer."""
+        """Advance the comparison. `reports` has the recent report of each peer, or None."""
         raft = self._node.raft
         if raft.is_leader and raft.log.last_time_ms < self.due_ms <= (raft.clock_ms() or 0):
             try_propose(raft, b"")
@@ -118,7 +118,7 @@ class Digests:
         is_hashing = self._node.is_hashing or any(each and each.is_hashing for each in reports)
         if is_hashing or raft.tick_count < request.until_tick:
             return False
-        # Another attempt would not help a peer that lags behind.
+        # Another attempt would not help a peer that is down or lags behind.
         is_missed = any(each and max(each.summaries, default=0) > index for each in lacking)
         if (has_own and not is_missed) or request.attempts == len(_NOTICES_MS):
             return True

@@ -11,7 +11,7 @@ from raftd.raft.quorum import VoterSets, has_majority
 Hashes = Mapping[int, Mapping[int, bytes]]
 
 
-class Verdict(NamedTuple):
+class StateVerdict(NamedTuple):
     """The result of a comparison at entry `at_index`, or the default if there was none.
 
     `differing` are the peers with another hash than this node. `majority` are the nodes that have
@@ -33,13 +33,13 @@ class Verdict(NamedTuple):
         return bool(self.differing) and not self.majority
 
 
-def find_verdict(node: int, hashes: Hashes, voter_sets: VoterSets) -> Verdict:
+def find_verdict(node: int, hashes: Hashes, voter_sets: VoterSets) -> StateVerdict:
     """Return the verdict of `node` at the newest index that a peer has hashed too.
 
     If no majority agrees there, an earlier index can decide, because a peer may lag behind. An
     earlier agreement of all nodes says nothing about a later difference, however.
     """
-    undecided = Verdict()
+    undecided = StateVerdict()
     for index, own in sorted(hashes[node].items(), reverse=True):
         groups: dict[bytes, set[int]] = {}
         for member, by_index in hashes.items():
@@ -48,8 +48,8 @@ def find_verdict(node: int, hashes: Hashes, voter_sets: VoterSets) -> Verdict:
         differing = frozenset().union(*(group for key, group in groups.items() if key != own))
         for group in groups.values():
             if has_majority(voter_sets, group):
-                decided = Verdict(index, differing, frozenset(group))
+                decided = StateVerdict(index, differing, frozenset(group))
                 return decided if undecided.differing <= differing else undecided
         if not undecided.at_index and (differing or len(groups[own]) > 1):
-            undecided = Verdict(index, differing)
+            undecided = StateVerdict(index, differing)
     return undecided

@@ -14,7 +14,7 @@ from functools import partial
 from math import inf
 
 from raftd.common.note import Note
-from raftd.node.comparison.verdict import Verdict
+from raftd.node.peers.comparison.verdict import StateVerdict
 from raftd.node.snapshots.compaction import Compaction
 from raftd.node.state import NodeState
 from raftd.raft.membership import format_nodes
@@ -53,7 +53,7 @@ class Rebuild:
         if self.is_keeping:
             on_note(Note(DIVERGED, is_warning=True))
 
-    def start(self, verdict: Verdict) -> None:
+    def start(self, verdict: StateVerdict) -> None:
         """Stop using the state, which differs from that of a majority."""
         node = self._node
         index = node.raft.diverged_index = node.machine.applied_index

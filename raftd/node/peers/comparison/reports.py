@@ -12,9 +12,9 @@ from collections.abc import Callable
 from raftd.common.note import Note
 from raftd.jobs.snapshot.hashes import is_comparable, summarize
 from raftd.limits import TICK_MS
-from raftd.node.comparison.digests import Digests
-from raftd.node.comparison.verdict import Verdict, find_verdict
 from raftd.node.environment import Compute, Transport
+from raftd.node.peers.comparison.digests import Digests
+from raftd.node.peers.comparison.verdict import StateVerdict, find_verdict
 from raftd.node.peers.feature_levels import FeatureLevels
 from raftd.node.state import NodeState
 from raftd.raft.membership import format_nodes
@@ -48,7 +48,7 @@ class StateComparison:
         on_note: Callable[[Note], None],
     ) -> None:
         #: Called when this node's state differs from that of a majority.
-        self.on_divergence: Callable[[Verdict], None] = lambda verdict: None
+        self.on_divergence: Callable[[StateVerdict], None] = lambda verdict: None
         #: `record` must be called before an entry with this log time or a later one is applied.
         self.next_ms = 0
         #: The peers whose state differs from this node's while no majority agrees.
@@ -64,7 +64,7 @@ class StateComparison:
         self._report_tick = 0
         self._undisputed_tick = 0
         self._has_news = False
-        #: Whether this node has diverged since the last call of `start`.
+        #: Whether this node has been diverged at any time since the last call of `start`.
         self._has_diverged = False
         self._first_index = 0
 
@@ -76,7 +76,8 @@ class StateComparison:
 
     def start(self) -> None:
         """Start a comparison of the whole state, as part of a scrub."""
-        self._has_diverged, self._first_index = False, self._node.machine.applied_index
+        self._has_diverged = self._node.is_diverged
+        self._first_index = self._node.machine.applied_index
         if self._is_comparing:
             self._digests.request()
 
@@ -86,10 +87,12 @@ class StateComparison:
         return self._digests.is_requested
 
     @property
-    def result(self) -> Agreement:
-        """The result of the comparison that `start` has begun."""
+    def result(self) -> Agreement | None:
+        """The result of the comparison that `start` has begun, or None if none is possible."""
         if self._has_diverged or self._node.is_diverged:
             return "diverged"
+        if not self._is_comparing or not self._node.raft.peers:
+            return None
         verdict = self.judge()[1]
         if verdict.at_index < max(1, self._first_index):
             return "not compared"
@@ -148,8 +151,7 @@ class StateComparison:
                 self._summarize()
             self._compare()
         if self.is_running or self._digests.due_ms:
-            peers = filter(self._transport.is_connected, raft.peers)
-            self._digests.poll([self._reports.get(peer, [None])[0] for peer in peers])
+            self._digests.poll([self._reports.get(peer, [None])[0] for peer in raft.peers])
         if raft.tick_count >= self._report_tick:
             self._report()
 
@@ -169,7 +171,7 @@ class StateComparison:
 
     # -- verdicts -----------------------------------------------------------------------------
 
-    def judge(self) -> tuple[Verdict, Verdict]:
+    def judge(self) -> tuple[StateVerdict, StateVerdict]:
         """Return the verdicts on the summaries and on the digests."""
         node, voter_sets = self._node.config.node, self._node.raft.membership.voter_sets
         summaries, digests = {node: self._summaries}, {node: self._digests.by_index}
@@ -188,7 +190,7 @@ class StateComparison:
         disputes = [] if verdict else [each for each in verdicts if each.is_disputed]
         self._update_dispute(disputes)
 
-    def _update_dispute(self, disputes: list[Verdict]) -> None:
+    def _update_dispute(self, disputes: list[StateVerdict]) -> None:
         tick, was_disputed = self._node.raft.tick_count, bool(self.disputed)
         is_waiting = any(report.is_hashing for report, _ in self._reports.values())
         if not disputes or (is_waiting and not was_disputed):

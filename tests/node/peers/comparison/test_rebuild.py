@@ -132,6 +132,20 @@ def test_comparison_is_repeated_for_a_node_that_was_writing_a_snapshot():
     assert cluster.run(10_000, lambda: cluster[node].is_diverged)
 
 
+def test_scrub_waits_for_a_peer_that_is_about_to_connect():
+    cluster = filled()
+    leader, node = cluster.leader, follower(cluster)
+    change_body(cluster, node)
+    cluster.partition({leader, node}, {leader, 6 - leader - node})
+    cluster.run(6_000)
+    cluster[node].scrub.start()
+    cluster.run(1_000)
+    assert cluster[node].comparison.is_running
+    cluster.heal()
+    assert cluster.run(5_000, lambda: not cluster[node].comparison.is_running)
+    assert cluster[node].comparison.result == "diverged"
+
+
 def test_comparison_ends_without_a_quorum():
     cluster = filled(5)
     for node in (3, 4, 5):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.node.comparison.verdict import find_verdict
+from raftd.node.peers.comparison.verdict import find_verdict
 
 THREE = [(1, 2, 3)]
 
