@@ -76,7 +76,7 @@ MISSING = {
     if module.split(".")[1:2] == [name]
 }
 #: Names with an underscore that the manual of Python documents.
-DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_replace"}
+DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_replace", "_value_"}
 
 
 def is_private(name):

@@ -155,10 +155,9 @@ def log(data: bytes, random: Random) -> bool:
     fs.make_directory("log")
     _write(fs, f"log/{1:016d}-{(b'i' * ID_BYTES).hex()}.log", data)
     try:
-        SegmentedLog(fs, "log", lambda: b"j" * ID_BYTES).recover()
+        return not SegmentedLog(fs, "log", lambda: b"j" * ID_BYTES).recover().damaged
     except CorruptionError:
         return False
-    return True
 
 
 def vote(data: bytes, random: Random) -> bool:

@@ -30,7 +30,7 @@ def hello(token: str = "", session: bytes = b"") -> bytes:
 
 def test_unauthenticated_requests_append_no_log_entries(listeners):
     """Otherwise failed logins could fill the disks."""
-    listeners.cluster.run(1_000)
+    listeners.cluster.run(65_000)  # the first scrub appends an entry
     before = listeners.cluster[listeners.cluster.leader].raft.log.last_index
     for node in (1, 2, 3):
         for number in range(20):

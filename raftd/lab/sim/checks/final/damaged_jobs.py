@@ -23,21 +23,15 @@ _RESERVED_JOBS = 4
 
 def check_files_replaced(sim: Simulation, process: Process) -> None:
     """Scrub a node whose disk has been damaged, and read its files. Raises Violation."""
-    node, has_started = process.node_id, False
-
-    def start() -> None:
-        nonlocal has_started
-        process.node.scrub.start()
-        has_started = True
+    node = process.node_id
 
     def is_finished() -> bool:
         is_running = process.node.scrub.report().is_running or process.store.snapshots.is_busy
-        return has_started and not is_running and not process.node.compaction.damaged.count
+        return not is_running and not process.node.compaction.damaged.count
 
     # A pass that is in progress may have read a file before it was damaged.
     for _ in range(2):
-        has_started = False
-        process.call_soon(start)
+        _start_scrubs(sim, [process])
         sim.wait(_TIMEOUT_MS, is_finished, lambda: f"I59: node {node} keeps its damaged files")
     try:
         problems = read_log(sim.disks[node], process.store.directory).problems
@@ -51,9 +45,7 @@ def check_damaged_jobs(sim: Simulation, processes: list[Process]) -> None:
     """Scrub all running nodes, and reserve the jobs that were damaged. Raises Violation."""
     damaged = {process: _find_damaged(sim, process) for process in processes}
     lost = set.intersection(*damaged.values())
-    for process in processes:
-        process.call_soon(process.node.scrub.start)
-    sim.run_for(1)
+    _start_scrubs(sim, processes)
     sim.wait(
         _TIMEOUT_MS,
         lambda: all(
@@ -74,6 +66,19 @@ def check_damaged_jobs(sim: Simulation, processes: list[Process]) -> None:
     process = processes[sim.options.seed % len(processes)]
     for id in sorted(lost)[:_RESERVED_JOBS] + sorted(repaired)[:_RESERVED_JOBS]:
         _check_reserve(sim, process, id, is_lost=id in lost)
+
+
+def _start_scrubs(sim: Simulation, processes: list[Process]) -> None:
+    """Return when each process has started a scrub. A busy process receives the call later."""
+    waiting = set(processes)
+
+    def start(process: Process) -> None:
+        process.node.scrub.start()
+        waiting.remove(process)
+
+    for process in processes:
+        process.call_soon(start, process)
+    sim.wait(_TIMEOUT_MS, lambda: not waiting, lambda: "I54: a scrub did not start")
 
 
 def _find_damaged(sim: Simulation, process: Process) -> set[int]:
