@@ -102,8 +102,8 @@ def _run_event(simulation: Simulation, event: Event) -> None:
         for client in clients:  # all clients at the same time
             client.do("read", (event.numbers[0], event.numbers[1], 0, event.numbers[3]))
     elif event.kind.startswith("client "):
-        clients = [client for client in clients if client is not simulation.administrator]
-        clients[event.numbers[0] % len(clients)].do(
+        # Omit the administrator, and the clients of the final checks: a late event can block them.
+        clients[event.numbers[0] % simulation.options.clients].do(
             event.kind.removeprefix("client "), event.numbers
         )
     elif event.kind.startswith("session "):
