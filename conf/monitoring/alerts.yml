@@ -149,8 +149,7 @@ groups:
         annotations:
           summary: "The nodes have different states, and no majority agrees"
           description: >-
-            Jobs may be lost or run twice. Start all members and run `raftd scrub`
-            (see `raftd docs troubleshooting states`).
+            Jobs may be lost or run twice (see `raftd docs troubleshooting states`).
       - alert: RaftdPutsRefused
         expr: max by (job, cluster) (raftd_puts_refused) == 1
         labels: {severity: critical}

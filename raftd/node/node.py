@@ -417,7 +417,7 @@ class Node(NodeState):
         self.compaction.tick()
         if self.is_disk_full != self._was_disk_full:
             self._was_disk_full = self.is_disk_full
-            if self.is_disk_full:
+            if self.is_disk_full and not self.is_diverged:
                 self._replica.restart_gateway()  # this node would not apply the clients' commands
         self._reads.tick(now_ms)
         is_poll = self.raft.tick_count >= self._next_poll_tick
@@ -572,7 +572,7 @@ class Node(NodeState):
             for fetch in ready.fetches:
                 self.compaction.fetch(fetch, self.levels.find(fetch.peer))
             for sender, chunk in ready.chunks:
-                if not self.rebuild.is_keeping:  # the leader asks again
+                if not self.is_keeping_copy:  # the leader asks again
                     self.compaction.receive(sender, chunk)
             for state in ready.reads:
                 self._reads.confirmed(state)

@@ -60,8 +60,11 @@ class NodeState:
             random,
             opened.config_entries,
         )
-        if opened.base.index <= identity.diverged_index:
+        if identity.has_diverged(opened.base.index):
             self.raft.diverged_index = identity.diverged_index
+        #: Whether this node has diverged, and must keep a copy of its directory before a snapshot
+        #: replaces it.
+        self.is_keeping_copy = self.is_diverged
         #: Whether a child process is computing the digest of the state. Like a snapshot's process,
         #: it can double the memory in use, so the two never run at the same time.
         self.is_hashing = False

@@ -10,6 +10,7 @@ import fcntl
 import os
 import shutil
 import weakref
+from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Protocol
 
@@ -132,9 +133,14 @@ class FileView:
     """The bytes of a file, up to its current size. Slices are read at least a block at a time."""
 
     def __init__(
-        self, fs: FileSystem, path: str, block_bytes: int = 64 << 10, is_cached: bool = True
+        self,
+        fs: FileSystem,
+        path: str,
+        block_bytes: int = 64 << 10,
+        read: Callable[[str, int, int], bytes] | None = None,
     ) -> None:
-        self._read = fs.read_at if is_cached else fs.read_uncached
+        """`read` replaces `fs.read_at`."""
+        self._read = read or fs.read_at
         self._path = path
         self._block_bytes = block_bytes
         self._size = fs.size(path)

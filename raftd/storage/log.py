@@ -11,6 +11,7 @@ zeros.
 
 from __future__ import annotations
 
+import errno
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
@@ -21,6 +22,7 @@ from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import LIMITS, SECTOR_BYTES, Limits
 from raftd.raft.messages import Entry, total_bytes
 from raftd.raft.ready import NO_BASE, Base
+from raftd.storage.bodies import read_padded
 from raftd.storage.filesystem import (
     File,
     FileSystem,
@@ -88,7 +90,7 @@ class Segment:
 
         Raises CorruptionError or OSError.
         """
-        data, offset = FileView(fs, self.path, is_cached=False), SEGMENT_HEADER_BYTES
+        data, offset = FileView(fs, self.path, read=fs.read_uncached), SEGMENT_HEADER_BYTES
         try:
             chain = read_segment_header(data, self.number, self.id, None)
             while offset < size_bytes:
@@ -196,7 +198,18 @@ class SegmentedLog:
                 found.add(entry, name)
                 segment.last_index = max(segment.last_index, entry.index)
 
-        number, data, start = segment.number, FileView(self._fs, segment.path, self._mark_bytes), 0
+        def read(path: str, offset: int, size: int) -> bytes:
+            try:
+                return self._fs.read_at(path, offset, size)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                read_errors[offset + size] = error
+                return read_padded(self._fs.read_at, path, offset, size)
+
+        read_errors: dict[int, OSError] = {}  # by the end of the block
+        number, start = segment.number, 0
+        data = FileView(self._fs, segment.path, self._mark_bytes, read)
         while True:
             scan = scan_segment(
                 data, number, segment.id, chain, is_last, add, self._mark_bytes, start
@@ -216,6 +229,8 @@ class SegmentedLog:
                 self._add_damage(found, segment, name, len(data), scan, is_last)
             if not (start := scan.next_batch):
                 break
+        if is_last and max(read_errors, default=0) > scan.end:
+            raise read_errors[max(read_errors)]  # R16: the zeros must not pass for the end
         if 0 < scan.end < len(data) and not is_last:
             # If only a seal is damaged, the next segment follows the checksum of that seal.
             return scan._replace(chain=encode_batch(segment.id, scan.end, scan.chain, ())[1])

@@ -369,7 +369,11 @@ class Store:
             remove = self._log.drop(first)
             cluster_id = self.identity.cluster_id or meta.configuration.cluster_id
             identity = self.identity = replace(
-                self.identity, first_segment=first, snapshot_index=meta.index, cluster_id=cluster_id
+                self.identity,
+                first_segment=first,
+                snapshot_index=meta.index,
+                cluster_id=cluster_id,
+                diverged_index=0,
             )
 
             def install_files() -> None:

@@ -7,6 +7,7 @@ one.
 
 from __future__ import annotations
 
+import errno
 import struct
 from typing import Annotated
 from zlib import crc32
@@ -67,8 +68,8 @@ class Identity(msgspec.Struct, frozen=True):
     - `positions` are the latest positions that other nodes have reported, and `reports_position`
       is whether this node may have reported its own (R36).
     - `is_retired` means that no node may use this directory again.
-    - `diverged_index` is the entry at which the state last differed from that of a majority. Only a
-      snapshot after that entry is valid.
+    - `diverged_index` is the entry at which the state differed from that of a majority, or 0. Only
+      a snapshot after that entry is valid.
 
     Older versions of raftd ignore and drop unknown fields.
     """
@@ -94,6 +95,10 @@ class Identity(msgspec.Struct, frozen=True):
     diverged_index: Annotated[int, Since(10)] = 0
     log_end: Annotated[LogEnd, Since(10)] = LogEnd()
     committed: Annotated[tuple[int, int], Since(10)] = (0, 0)
+
+    def has_diverged(self, snapshot_index: int) -> bool:
+        """Return whether the state that follows from this snapshot has to be replaced."""
+        return self.diverged_index > 0 and snapshot_index <= self.diverged_index
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -140,11 +145,25 @@ class VoteFile:
     def read(self) -> Identity | None:
         """Return the newest complete record, or None. The files are not changed."""
         newest: Identity | None = None
-        for path in self._paths:
-            slot = decode_slot(self._fs.read(path)) if self._fs.exists(path) else None
+        for slot in self._read_slots():
             if slot is not None and slot[0] > self._sequence:
                 self._sequence, newest = slot
         return newest
+
+    def _read_slots(self) -> list[tuple[int, Identity] | None]:
+        """Return both slots. A bad sector counts as damage if the other slot is intact."""
+        slots, failure = [], None
+        for path in self._paths:
+            try:
+                slots.append(decode_slot(self._fs.read(path)) if self._fs.exists(path) else None)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                slots.append(None)
+                failure = error
+        if failure is not None and not any(slots):
+            raise failure
+        return slots
 
     def repair(self, identity: Identity) -> None:
         """Write `identity`, the result of `read`, durably to both slots.
@@ -157,8 +176,7 @@ class VoteFile:
         """
         record = encode_slot(self._sequence, identity)
         is_a_current, is_b_current = (
-            self._fs.exists(path) and decode_slot(self._fs.read(path)) == (self._sequence, identity)
-            for path in self._paths
+            slot == (self._sequence, identity) for slot in self._read_slots()
         )
         if not (is_a_current and is_b_current):
             write_and_sync(self._fs, self._paths[0], 0, record)

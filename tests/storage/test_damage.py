@@ -153,3 +153,40 @@ def test_directory_on_a_read_only_file_system_is_locked(tmp_path, monkeypatch):
         tool.lock(path)
         tool.unlock(path)
         (tmp_path / "lock").unlink(missing_ok=True)
+
+
+def fail_reads(machine: Machine, bad_path: str, bad_offset: int = 0) -> None:
+    """Make each read of one byte of a file fail, as on a bad sector."""
+    disk, read_at = machine.disk, machine.disk.read_at
+
+    def checked(path: str, offset: int, size: int) -> bytes:
+        if path == bad_path and offset <= bad_offset < offset + size:
+            raise OSError(errno.EIO, "bad sector")
+        return read_at(path, offset, size)
+
+    disk.read_at = checked
+    disk.read = lambda path: checked(path, 0, disk.size(path))
+
+
+@pytest.mark.parametrize("name", ["vote.a", "vote.b"])
+def test_bad_sector_in_one_vote_file_does_not_prevent_startup(name):
+    machine = stopped()
+    fail_reads(machine, f"{DATA}/{name}")
+    assert machine.start().entries[-1].index == LAST_INDEX
+
+
+def test_bad_sector_in_a_covered_segment_does_not_prevent_startup():
+    machine = stopped(LAST_INDEX)
+    machine.start()
+    machine.write([entry(LAST_INDEX + 1)])
+    machine.store.close(lambda: None)
+    fail_reads(machine, machine.segment(0))
+    assert [item.index for item in machine.start().entries] == [LAST_INDEX + 1]
+    assert machine.store.damaged_segments == {1}
+
+
+def test_bad_sector_is_not_taken_for_the_end_of_the_log():
+    machine = stopped()
+    fail_reads(machine, machine.segment(0), find_end(machine, LAST_INDEX) - 1)
+    with pytest.raises(OSError, match="bad sector"):
+        machine.start()

@@ -287,8 +287,7 @@ def render(results: Results, width: int) -> RenderableType:
     if disputed := set().union(*disputes):
         warnings.append(
             f"nodes {format_nodes(disputed)} have different states, and no majority agrees: jobs "
-            "may be lost or run twice. Start all members and run `raftd scrub` "
-            "(see `raftd docs troubleshooting states`)"
+            "may be lost or run twice (see `raftd docs troubleshooting states`)"
         )
     if any(status.space_is_scarce for status in replies):
         is_upgraded = all(status.feature_level >= VERSION_0_3_LEVEL for status in replies)

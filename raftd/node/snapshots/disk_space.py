@@ -125,12 +125,12 @@ class DiskSpaceMonitor:
     def make_room(self, snapshot: Snapshot, confirm_leader: Callable[[], bool]) -> None:
         """Give up body files if a leader's snapshot then fits, with room for further entries.
 
-        The snapshot ends with an entry that was committed without this node. A majority of other
-        nodes therefore has stored every job that is still needed. `confirm_leader` returns whether
-        the leader's copies are known to be intact.
+        The snapshot ends with an entry that this node cannot apply. Other nodes therefore have
+        stored every job that is still needed. `confirm_leader` returns whether the leader's copies
+        are known to be intact.
         """
         raft, store, spare_bytes = self._node.raft, self._node.store, self.count_spare_bytes()
-        if not raft.room.is_full or raft.uncertain or snapshot.index <= raft.log.commit_index:
+        if not raft.room.is_full or raft.uncertain or snapshot.index <= raft.reachable_index:
             return
         files, received = store.bodies.closed.values(), set(store.incoming.body_files)
         # Without a margin, the node would copy the whole queue only to be full again.

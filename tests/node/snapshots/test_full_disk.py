@@ -8,6 +8,7 @@ import pytest
 from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import Limits
 from raftd.node.monitoring.readiness import find_unready_reason
+from raftd.node.snapshots.disk_space import DISK_FULL
 from raftd.raft.admin_results import DONE
 from raftd.raft.messages import AppendEntries, InstallSnapshot, TransferLeadership, total_bytes
 from raftd.schema import commands as c
@@ -352,3 +353,21 @@ def test_node_starts_on_a_disk_that_was_filled_to_the_last_byte(monkeypatch):
     cluster.start(node)
     delete(cluster, cluster.leader, ids)
     wait_until_caught_up(cluster, node)
+
+
+def test_diverged_node_without_room_for_both_states_is_rebuilt_when_its_copy_is_removed():
+    cluster = start()
+    node, disk = follower(cluster), cluster.disks[follower(cluster)]
+    disk.capacity = 3_300 * KILO
+    ids = put(cluster, cluster.leader, 2_000 * KILO)
+    cluster.run(30_000)
+    incarnation = cluster[node].store.identity.incarnation
+    cluster[node].machine.last_id += 1
+    cluster.run(30_000)
+    assert unready(cluster, node) == DISK_FULL
+    assert cluster[node].store.identity.incarnation == incarnation + 1
+
+    disk.remove_directory(f"data/{node}/diverged-{cluster[node].raft.diverged_index}")
+    assert cluster.run(60_000, lambda: not unready(cluster, node))
+    assert list(reserve_all(cluster, node)) == ids
+    assert cluster.run(70_000, lambda: not cluster[node].store.bodies.damaged)

@@ -101,7 +101,7 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
         remove_older(in_use, files_in_use, removed)
 
     def checked_give_up(numbers: list[int]) -> None:
-        last_index = process.node.raft.log.commit_index
+        last_index = process.node.raft.reachable_index
         require(
             run.committed.last_index > last_index,
             "I56",

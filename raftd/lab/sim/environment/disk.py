@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
+from copy import copy as copy_shallowly
 from random import Random
 from typing import Self
 
@@ -268,7 +269,7 @@ class MemoryFileSystem:
 
     def link(self, path: str, to: str) -> None:
         self.maybe_inject_fault("write")
-        image = self.files[to] = self.files[path].copy()
+        image = self.files[to] = copy_shallowly(self.files[path])  # the content is shared
         image.is_directory_entry_durable = False
 
     def sync_directory(self, path: str) -> None:
@@ -330,7 +331,7 @@ class Disk(MemoryFileSystem):
     @property
     def used(self) -> int:
         """The total size of all files."""
-        return sum(len(image.cached) for image in self.files.values())
+        return sum({id(image.cached): len(image.cached) for image in self.files.values()}.values())
 
     def limit_free_space(self, size: int) -> None:
         """Limit the free space to `size` bytes until `remove_limit` is called."""

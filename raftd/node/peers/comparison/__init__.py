@@ -13,7 +13,7 @@ Invariants (I58):
 
 - A node gives up its state only for that of a leader, after it has kept a copy of its directory.
 - A diverged node applies no entry, serves no client and sends no snapshot, even after a restart.
-- Its log and its vote are not affected, so it still counts toward the quorum.
+- Its log and its vote are not affected, so it counts toward the quorum, except during the transfer.
 
 Read `verdict.py`, then `reports.py` for the exchange of hashes, `digests.py` for the comparison in
 a scrub, and `rebuild.py` for the steps that follow a divergence.

@@ -41,16 +41,14 @@ class Rebuild:
     ) -> None:
         #: Number of times that this process has found that its state has diverged.
         self.count = 0
-        #: Whether the directory has yet to be kept, so that no snapshot may replace it.
-        self.is_keeping = bool(node.raft.diverged_index)
         self._node = node
         self._compaction = compaction
         self._disconnect_clients = disconnect_clients
         self._run_guarded = run_guarded
         self._on_note = on_note
-        self._keep_tick: float = 0 if self.is_keeping else inf
-        self._is_rebuilding = self.is_keeping
-        if self.is_keeping:
+        self._keep_tick: float = 0 if node.is_diverged else inf
+        self._is_rebuilding = node.is_diverged
+        if node.is_diverged:
             on_note(Note(DIVERGED, is_warning=True))
 
     def start(self, verdict: StateVerdict) -> None:
@@ -58,7 +56,7 @@ class Rebuild:
         node = self._node
         index = node.raft.diverged_index = node.machine.applied_index
         self.count += 1
-        self.is_keeping = self._is_rebuilding = True
+        node.is_keeping_copy = self._is_rebuilding = True
         text = (
             f"the state of this node at entry {verdict.at_index} differs from that of nodes "
             f"{format_nodes(verdict.majority)}: it serves no clients until it has been rebuilt "
@@ -87,7 +85,7 @@ class Rebuild:
             self._keep_tick = self._node.raft.tick_count + _RETRY_TICKS
             text = f"the rebuild waits, because the data directory could not be kept: {result}"
         else:
-            self.is_keeping = False
+            self._node.is_keeping_copy = False
             text = f"kept the diverged state in {result}; remove it when you no longer need it"
         self._on_note(Note(text, is_warning=True))
 

@@ -163,7 +163,8 @@ class StateComparison:
             dict(digests.by_index),
             self._node.is_hashing,
             digests.due_ms,
-            raft.diverged_index,
+            # The leader sends no entries while it offers a snapshot.
+            0 if self._node.is_keeping_copy else raft.diverged_index,
         )
         for peer in raft.peers:
             if self._levels.find(peer) >= COMPARISON_LEVEL:

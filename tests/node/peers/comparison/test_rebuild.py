@@ -167,6 +167,20 @@ def test_rebuild_survives_a_power_failure(delay_ms):
     assert not cluster[node].is_diverged
 
 
+def test_rebuilt_node_that_starts_from_its_log_has_not_diverged():
+    cluster = filled()
+    node = follower(cluster)
+    diverge(cluster, node)
+    assert_rebuilt(cluster, node)
+    cluster.run(70_000)  # until the diverged snapshot has been removed
+    cluster.crash(node)
+    (name,) = cluster.disks[node].names(f"data/{node}/snap")
+    cluster.disks[node].flip_bit(f"data/{node}/snap/{name}", 100)
+    cluster.start(node)
+    assert not cluster[node].is_diverged
+    assert_rebuilt(cluster, node)
+
+
 def test_diverged_node_counts_toward_the_quorum_and_keeps_what_it_acknowledged():
     cluster = filled()
     leader, node = cluster.leader, follower(cluster)
@@ -218,6 +232,10 @@ def test_rebuild_waits_until_the_directory_can_be_kept(monkeypatch):
         patch.setattr(cluster.disks[node], "link", fail)
         diverge(cluster, node)
         cluster.run(15_000)
+        cluster.crash(6 - cluster.leader - node)
+        client = Client(cluster, cluster.leader)
+        client.put(b"needs the diverged node")
+        assert cluster.run(100, lambda: bool(client.results))
     assert cluster[node].is_diverged
     assert any("could not be kept" in line and "no space" in line for line in lines)
     assert_rebuilt(cluster, node)
