@@ -374,6 +374,7 @@ class Store:
                 snapshot_index=meta.index,
                 cluster_id=cluster_id,
                 diverged_index=0,
+                has_unconfirmed_copy=True,
             )
 
             def install_files() -> None:

@@ -70,6 +70,8 @@ class Identity(msgspec.Struct, frozen=True):
     - `is_retired` means that no node may use this directory again.
     - `diverged_index` is the entry at which the state differed from that of a majority, or 0. Only
       a snapshot after that entry is valid.
+    - `has_unconfirmed_copy` means that the state stems from a leader's snapshot, and that no
+      comparison has shown since then that other nodes have it too.
 
     Older versions of raftd ignore and drop unknown fields.
     """
@@ -93,6 +95,7 @@ class Identity(msgspec.Struct, frozen=True):
     reports_position: bool = False
     is_retired: bool = False
     diverged_index: Annotated[int, Since(10)] = 0
+    has_unconfirmed_copy: Annotated[bool, Since(10)] = False
     log_end: Annotated[LogEnd, Since(10)] = LogEnd()
     committed: Annotated[tuple[int, int], Since(10)] = (0, 0)
 

@@ -144,6 +144,7 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True, tag=42):
 
     `is_hashing` means that another digest is in progress. `digest_due_ms` is the log time of the
     next digest, or 0. A `diverged_index` other than 0 requests a snapshot after that entry.
+    `has_unconfirmed_copy` is as in the vote file.
     """
 
     since = 10
@@ -153,6 +154,7 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True, tag=42):
     is_hashing: bool
     digest_due_ms: int
     diverged_index: int
+    has_unconfirmed_copy: bool
 
 
 class FileCheckRequest(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):

@@ -179,6 +179,11 @@ CAUGHT_BY = {
         operations.Delete,
         ["work"],
     ),
+    "copied state outvotes a voter": find_test(
+        "tests/node/peers/comparison/test_rebuild.py",
+        "test_copy_of_a_wrong_leader_does_not_outvote_the_correct_node",
+        "last_id",
+    ),
     "new session mistaken for the old one": find_test(
         "tests/client/core/test_core.py", "test_new_session_is_recognized_by_its_number"
     ),

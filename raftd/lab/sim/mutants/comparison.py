@@ -69,3 +69,8 @@ def _divergence_forgotten(original: Any) -> Any:
         return opened._replace(identity=replace(opened.identity, diverged_index=0))
 
     return open_
+
+
+@mutant("copied state outvotes a voter", reports, "find_verdict", detected_by_simulator=False)
+def _copies_count(original: Any) -> Any:
+    return lambda node, hashes, voter_sets, copies: original(node, hashes, voter_sets)

@@ -21,9 +21,10 @@ from raftd.wire.peer import StateReport
 
 #: Milliseconds from each attempt's announcement to its digest. Together, the attempts take less
 #: than the minute for which `raftd scrub` waits without progress.
-_NOTICES_MS = (250, 500, 1_000, 2_000, 4_000, 8_000, 16_000)
-#: Milliseconds after the announced time until an attempt ends, unless a digest is in progress.
-_GRACE_MS = 2_000
+_NOTICES_MS = (250, 1_000, 2_000, 4_000, 8_000, 12_000)
+#: Milliseconds after the announced time until an attempt ends, unless a digest is in progress. A
+#: node that has just started needs this time to connect to all peers and receive their reports.
+_GRACE_MS = 5_000
 #: Number of digests that a node reports. A slow peer may still be at the previous one.
 _KEPT_DIGESTS = 2
 

@@ -121,7 +121,12 @@ class StateComparison:
         self._report_tick = 0
 
     def state_replaced(self) -> None:
-        """Forget the hashes of the previous state."""
+        """Forget the hashes of the previous state, and have the leader's snapshot confirmed."""
+        self._forget_hashes()
+        if self._is_comparing:
+            self._digests.request()
+
+    def _forget_hashes(self) -> None:
         self._summaries = {}
         self._digests.clear()
         self._report_tick = 0
@@ -165,6 +170,7 @@ class StateComparison:
             digests.due_ms,
             # The leader sends no entries while it offers a snapshot.
             0 if self._node.is_keeping_copy else raft.diverged_index,
+            self._node.store.identity.has_unconfirmed_copy,
         )
         for peer in raft.peers:
             if self._levels.find(peer) >= COMPARISON_LEVEL:
@@ -176,9 +182,14 @@ class StateComparison:
         """Return the verdicts on the summaries and on the digests."""
         node, voter_sets = self._node.config.node, self._node.raft.membership.voter_sets
         summaries, digests = {node: self._summaries}, {node: self._digests.by_index}
+        copies = {node} if self._node.store.identity.has_unconfirmed_copy else set()
         for peer, (report, _) in self._reports.items():
             summaries[peer], digests[peer] = report.summaries, report.digests
-        return find_verdict(node, summaries, voter_sets), find_verdict(node, digests, voter_sets)
+            if report.has_unconfirmed_copy:
+                copies.add(peer)
+        return find_verdict(node, summaries, voter_sets, copies), find_verdict(
+            node, digests, voter_sets, copies
+        )
 
     def _compare(self) -> None:
         self._has_news = False
@@ -186,10 +197,18 @@ class StateComparison:
         if verdict := next((each for each in verdicts if each.has_diverged), None):
             self._has_diverged = True
             self._digests.cancel_request()
-            self.state_replaced()
+            self._forget_hashes()
             self.on_divergence(verdict)
+        elif verdicts[1].is_confirmed:
+            self._confirm_copy()
         disputes = [] if verdict else [each for each in verdicts if each.is_disputed]
         self._update_dispute(disputes)
+
+    def _confirm_copy(self) -> None:
+        node = self._node
+        # During an installation, the mark already refers to the new state.
+        if node.store.identity.has_unconfirmed_copy and not node.raft.is_installing:
+            node.store.update_identity(lambda: None, has_unconfirmed_copy=False)
 
     def _update_dispute(self, disputes: list[StateVerdict]) -> None:
         tick, was_disputed = self._node.raft.tick_count, bool(self.disputed)

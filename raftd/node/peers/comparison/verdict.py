@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import NamedTuple
 
 from raftd.raft.quorum import VoterSets, has_majority
@@ -15,12 +15,14 @@ class StateVerdict(NamedTuple):
     """The result of a comparison at entry `at_index`, or the default if there was none.
 
     `differing` are the peers with another hash than this node. `majority` are the nodes that have
-    the hash of a majority of the voters; it is empty if there is no such hash.
+    the hash of a majority of the voters; it is empty if there is no such hash. `is_confirmed` means
+    that this majority does not depend on unconfirmed copies, or that all voters agree.
     """
 
     at_index: int = 0
     differing: frozenset[int] = frozenset()
     majority: frozenset[int] = frozenset()
+    is_confirmed: bool = False
 
     @property
     def has_diverged(self) -> bool:
@@ -33,11 +35,16 @@ class StateVerdict(NamedTuple):
         return bool(self.differing) and not self.majority
 
 
-def find_verdict(node: int, hashes: Hashes, voter_sets: VoterSets) -> StateVerdict:
+def find_verdict(
+    node: int, hashes: Hashes, voter_sets: VoterSets, copies: Set[int] = frozenset()
+) -> StateVerdict:
     """Return the verdict of `node` at the newest index that a peer has hashed too.
 
     If no majority agrees there, an earlier index can decide, because a peer may lag behind. An
     earlier agreement of all nodes says nothing about a later difference, however.
+
+    `copies` are the nodes with an unconfirmed snapshot from a leader. They would side with that
+    leader even if its state is wrong, so they outvote no voter.
     """
     undecided = StateVerdict()
     for index, own in sorted(hashes[node].items(), reverse=True):
@@ -47,8 +54,10 @@ def find_verdict(node: int, hashes: Hashes, voter_sets: VoterSets) -> StateVerdi
                 groups.setdefault(by_index[index], set()).add(member)
         differing = frozenset().union(*(group for key, group in groups.items() if key != own))
         for group in groups.values():
-            if has_majority(voter_sets, group):
-                decided = StateVerdict(index, differing, frozenset(group))
+            is_unanimous = all(group.issuperset(voters) for voters in voter_sets)
+            is_confirmed = is_unanimous or has_majority(voter_sets, group - copies)
+            if is_confirmed or (not differing and has_majority(voter_sets, group)):
+                decided = StateVerdict(index, differing, frozenset(group), is_confirmed)
                 return decided if undecided.differing <= differing else undecided
         if not undecided.at_index and (differing or len(groups[own]) > 1):
             undecided = StateVerdict(index, differing)

@@ -9,8 +9,9 @@ import pytest
 
 from raftd.jobs.snapshot.read import load
 from raftd.lab.sim.cluster import SimCluster
-from raftd.limits import LIMITS
+from raftd.limits import Limits
 from raftd.node.monitoring.readiness import find_unready_reason
+from raftd.raft.messages import RemoveMember
 from raftd.schema.levels import COMPARISON_LEVEL
 from raftd.storage.diverged_copy import MAX_COPIES
 from raftd.storage.snapshots import SnapshotReader
@@ -114,7 +115,7 @@ def test_scrub_finds_a_changed_body_and_the_copy_has_it():
 
 
 def test_background_scrub_compares_the_whole_state():
-    cluster = filled(limits=msgspec.structs.replace(LIMITS, scrub_interval_ms=5_000))
+    cluster = filled(limits=Limits(scrub_interval_ms=5_000))
     node = follower(cluster)
     change_body(cluster, node)
     assert cluster.run(8_000, lambda: cluster[node].is_diverged)
@@ -219,6 +220,42 @@ def test_without_a_majority_nothing_is_discarded_until_a_member_returns():
     assert cluster.run(5_000, lambda: cluster[node].is_diverged)
     assert_rebuilt(cluster, node)
     assert not any(cluster[each].comparison.disputed for each in (1, 2, 3))
+
+
+@pytest.mark.parametrize("changed", ["last_id", "body"])
+def test_copy_of_a_wrong_leader_does_not_outvote_the_correct_node(changed):
+    limits = Limits(segment_bytes=1_000, snapshot_min_bytes=2_000, snapshot_factor=0)
+    cluster = filled(limits=limits)
+    leader, correct = cluster.leader, follower(cluster)
+    lagging = 6 - leader - correct
+    cluster.crash(lagging)
+    (skip_id if changed == "last_id" else change_body)(cluster, leader)
+    client = Client(cluster, correct)
+    for _ in range(40):
+        client.put(bytes(400))
+        cluster.run(20)
+    assert cluster[leader].raft.log.offset > 20
+    for _ in range(2):
+        cluster.start(lagging)
+        cluster.run(10_000)
+        assert scrub(cluster, 1, 2, 3) == ["disputed"] * 3
+        assert not any(cluster[node].rebuild.count for node in (1, 2, 3))
+        cluster.crash(lagging)
+    cluster.start(lagging)
+    cluster.run(2_000)
+
+    cluster[leader].administer(RemoveMember(correct), lambda result: None)
+    cluster.run(3_000)
+    assert scrub(cluster, leader, lagging) == ["agrees"] * 2
+    assert not cluster[leader].comparison.disputed
+    assert not cluster[lagging].store.identity.has_unconfirmed_copy
+
+
+def test_rebuilt_node_counts_again_without_a_scrub():
+    cluster = filled()
+    for node in (1, 2, 3):
+        diverge(cluster, node)
+        assert_rebuilt(cluster, node)
 
 
 def test_rebuild_waits_until_the_directory_can_be_kept(monkeypatch):

@@ -37,6 +37,24 @@ def test_only_a_majority_of_the_voters_decides(letters, voter_sets, expected):
     assert conclude(hashes, voter_sets) == expected
 
 
+@pytest.mark.parametrize(
+    ("letters", "voter_sets", "is_disputed", "is_confirmed"),
+    [
+        ("abb", THREE, True, False),
+        ("aba", THREE, True, False),
+        ("aab", THREE, False, True),
+        ("aaa", THREE, False, True),
+        ("a-a", THREE, False, False),
+        ("a-a", [(1, 3)], False, True),
+    ],
+)
+def test_unconfirmed_copy_outvotes_no_voter(letters, voter_sets, is_disputed, is_confirmed):
+    hashes = {node: {7: text.encode()} for node, text in enumerate(letters, 1) if text != "-"}
+    verdict = find_verdict(1, hashes, voter_sets, copies={3})
+    assert (verdict.is_disputed, verdict.is_confirmed) == (is_disputed, is_confirmed)
+    assert not verdict.has_diverged
+
+
 def test_hashes_at_different_entries_are_not_compared():
     assert conclude({1: {7: b"a"}, 2: {8: b"b"}, 3: {8: b"b"}}) == "fine"
 

@@ -19,13 +19,22 @@ from raftd.raft.quorum import has_majority
 _SUMMARY_TIMEOUT_MS = 5_000
 _TIMEOUT_MS = 120_000
 _PUT_INTERVAL_MS = 200
+_CONFIRMATION_ROUNDS = 2
 
 
 def check_altered_state(sim: Simulation, nodes: list[int]) -> None:
     """Alter one of `nodes`, which are the running members. Raises Violation."""
     if len(nodes) < 2 or not all(is_comparable(sim.running[node].node.machine) for node in nodes):
         return
+    # A node with an unconfirmed snapshot would not count. Without enough nodes, it remains so.
     _wait_until_equal(sim, nodes)
+    for _ in range(_CONFIRMATION_ROUNDS):
+        if copies := _find_copies(sim, nodes):
+            _keep_scrubbing(sim.running[min(copies)])
+            sim.run_for(_SUMMARY_TIMEOUT_MS)
+    _wait_until_equal(sim, nodes)
+    if _find_copies(sim, nodes):
+        return
     random = Random(f"altered state {sim.options.seed}")
     node = (random.random() < 0.4 and sim.leader()) or random.choice(nodes)
     if node not in nodes:
@@ -38,8 +47,9 @@ def check_altered_state(sim: Simulation, nodes: list[int]) -> None:
         if not has_majority(sim.checks.voter_sets, [node]):
             _check_dispute(sim, process, others[0], is_in_summary)
         return
-    # A leader could pass its state on to a follower that falls behind under load.
-    client = None if process.node.raft.is_leader else sim.connect_client(others[0], 4)
+    # With a short log, any load can make a follower install a snapshot, and then it does not count.
+    has_long_log = "segment_bytes" not in sim.options.limits
+    client = sim.connect_client(others[0], 4) if has_long_log else None
     for _ in range(timeout_ms // _PUT_INTERVAL_MS):
         if process.node.is_diverged:
             break
@@ -69,6 +79,10 @@ def check_altered_state(sim: Simulation, nodes: list[int]) -> None:
     _wait_until_equal(sim, nodes)
     compare_states(sim.checks)
     sim.count_event("(altered node rebuilt)")
+
+
+def _find_copies(sim: Simulation, nodes: list[int]) -> list[int]:
+    return [node for node in nodes if sim.running[node].store.identity.has_unconfirmed_copy]
 
 
 def _alter(sim: Simulation, process: Process, is_in_summary: bool) -> None:
