@@ -32,6 +32,7 @@ from raftd.client.brokers.follow_ups import (
     TaskAttempt,
     current_attempt,
     is_temporary,
+    mark_retry,
     persist,
     publish,
     record_errors,
@@ -175,15 +176,16 @@ class RaftdBroker(Broker):
 
     def _put(self, message: Message, delay: int | None) -> int:
         """Put a message, and return the id of its job, or 0 if it is unknown."""
-        id = publish(
-            self.client,
-            message.queue_name,
-            message.encode(),
-            delay=(delay or 0) / 1000,
-            ttr=TASK_TTR_S,
-            key=str(uuid4()),
-            **self._find_job_options(message),
-        )
+        with mark_retry(bool(message.options.get("retries"))):
+            id = publish(
+                self.client,
+                message.queue_name,
+                message.encode(),
+                delay=(delay or 0) / 1000,
+                ttr=TASK_TTR_S,
+                key=str(uuid4()),
+                **self._find_job_options(message),
+            )
         backend = self._find_result_backend(message)
         if id is not None and backend is not None and is_connected_to(self.client, backend.url):
             key = backend.build_message_key(message)

@@ -36,6 +36,7 @@ from raftd.client.brokers.follow_ups import (
     TaskAttempt,
     current_attempt,
     is_temporary,
+    mark_retry,
     persist_async,
     publish_async,
     report_unpublished,
@@ -271,9 +272,10 @@ class RaftdBroker(AsyncBroker):
         """Put a task into the queue."""
         client, options = await self._clients.get(), _find_job_options(message.labels)
         tube = message.labels.get("queue_name") or self._tube
-        id = await publish_async(
-            client, tube, message.message, ttr=TASK_TTR_S, key=str(uuid4()), **options
-        )
+        with mark_retry("_retries" in message.labels):
+            id = await publish_async(
+                client, tube, message.message, ttr=TASK_TTR_S, key=str(uuid4()), **options
+            )
         if isinstance(self.result_backend, RaftdResultBackend):
             self.result_backend._link(client, message.task_id, id, options.get("delay", 0))
         if (attempt := _find_attempt()) is not None and attempt.ended_id == message.task_id:

@@ -57,6 +57,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "is_pinned": (_FRAMEWORKS, _FRAMEWORKS),
         "is_buried": (Absent("only `raftd import` puts buried jobs"), _AUTOMATIC),
         "may_overfill": (Absent("only the brokers of the frameworks overfill a tube"),) * 2,
+        "is_retry": (Absent("only the frameworks retry a task as a new job"),) * 2,
     },
     o.NewJob: {
         "pri": ("put:priority", "put:priority"),

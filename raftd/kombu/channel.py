@@ -10,7 +10,7 @@ from hashlib import blake2b
 from queue import Empty
 from secrets import token_hex
 from threading import Timer
-from typing import Any, NamedTuple
+from typing import Any
 
 from kombu.exceptions import ChannelError
 from kombu.transport import virtual
@@ -28,7 +28,7 @@ from raftd.client import (
     Unreachable,
 )
 from raftd.client.brokers.bounded_client import bound_outside_worker
-from raftd.client.brokers.follow_ups import current_attempt, persist, publish
+from raftd.client.brokers.follow_ups import current_attempt, mark_retry, persist, publish
 from raftd.client.brokers.pipeline import SentJob, find_pipeline
 from raftd.client.brokers.reports import STARTED, AttemptReport, delete_reported
 from raftd.client.brokers.store_names import to_key_prefix
@@ -48,6 +48,7 @@ from raftd.kombu.messages import (
     move_options_to_headers,
 )
 from raftd.kombu.names import binding_prefix, binding_tube, parse_binding, to_private_name, to_tube
+from raftd.kombu.routes import Lifetime, Route, SessionKey
 
 log = logging.getLogger("raftd.kombu")
 
@@ -60,18 +61,6 @@ _QUEUES_PER_PUT = 100
 #: Sizes of the first and the largest page of bindings. Unrelated tubes fill the last page.
 _FIRST_BINDINGS, _MAX_BINDINGS = 16, 1_000
 _ORDER_STRATEGIES = ("priority", "sorted", "round_robin")
-
-#: A value that differs for all sessions of all clients.
-SessionKey = tuple[bytes, int]
-
-
-class Lifetime(NamedTuple):
-    """A tube's lifetime: whether it is temporary, and the idle time after which it expires."""
-
-    is_temporary: bool = False
-    expires_s: float | None = None
-    #: The session that declared the queue. A temporary queue may not outlive it.
-    session: SessionKey | None = None
 
 
 class QoS(virtual.QoS):
@@ -183,6 +172,7 @@ class Channel(virtual.Channel):
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
         job_options = find_job_options(message, level, self.reverse_priority)
         job_options["only_existing"] = bool(exchange) or is_rpc_result(message, routing_key)
+        is_retry = "task" in message["headers"] and bool(message["headers"].get("retries"))
 
         def to_key(tube: str) -> str:
             return prefix + blake2b(f"{key} {tube}".encode(), digest_size=16).hexdigest()
@@ -190,7 +180,8 @@ class Channel(virtual.Channel):
         def put(tubes: list[str], suffix: str = "") -> int | None:
             tube, *copy_to = tubes
             put_key = to_key(tube + suffix)
-            id = publish(client, tube, body, copy_to=copy_to, key=put_key, **job_options)
+            with mark_retry(is_retry):
+                id = publish(client, tube, body, copy_to=copy_to, key=put_key, **job_options)
             if self._find_outdated(exchange):
                 # The put may have reached a restored cluster, which skipped the missing queues.
                 created = persist(client, partial(self._declare_again, exchange))
@@ -211,7 +202,7 @@ class Channel(virtual.Channel):
             id = put(tubes[start : start + step])
             if id is not None and len(tubes) == 1:
                 self.last_put = SentJob(id, job_options["run_at"])
-                if headers.get("retries") and (attempt := current_attempt.get()):
+                if is_retry and (attempt := current_attempt.get()):
                     attempt.retry_id = id
 
     def _route(self, exchange: str, routing_key: str) -> list[str | None]:
@@ -222,22 +213,17 @@ class Channel(virtual.Channel):
             if not self._find_outdated(exchange):  # the lookup can start a new session
                 return queues
 
-    def _find_outdated(self, exchange: str) -> list[str]:
-        """Return the tubes of the exchange's routes that were declared in an earlier session.
-
-        The new session may belong to a cluster that was restored from a backup without them.
-        """
-        session, routes = self._transport.session, self._transport.routes.get(exchange, {})
-        return [tube for tube, lifetime in routes.items() if lifetime.session != session]
+    def _find_outdated(self, exchange: str) -> list[Route]:
+        return self._transport.routes.find_outdated(exchange, self._client, self._transport.session)
 
     def _declare_again(self, exchange: str) -> set[str]:
         """Declare the outdated tubes of an exchange, and return the tubes that were missing."""
         created = set()
-        for tube in self._find_outdated(exchange):
-            session, routes = self._transport.session, self._transport.routes[exchange]
-            if self._declare(tube, routes[tube]):
-                created.add(tube)
-            routes[tube] = routes[tube]._replace(session=session)
+        for route in self._find_outdated(exchange):
+            session = self._transport.session
+            if self._declare(route.tube, route.lifetime):
+                created.add(route.tube)
+            route.sessions[self._client] = session
         return created
 
     # -- consume ------------------------------------------------------------------------------
@@ -444,8 +430,6 @@ class Channel(virtual.Channel):
         return is_new
 
     def _undeclare(self, tube: str) -> None:
-        for routes in self._transport.routes.values():
-            routes.pop(tube, None)
         found = self._client.policy(tube)
         if found is not None and found.policy.expires_s:
             self._client.set_policy(tube, None)
@@ -463,10 +447,11 @@ class Channel(virtual.Channel):
         tube = binding_tube(exchange, routing_key, self._own_name(queue))
         persist(self._client, partial(self._declare, tube, lifetime))
         if not is_temporary:
-            routes = self._transport.routes.setdefault(exchange, {})
-            if queue in self.connection.lifetimes:
-                routes[to_tube(queue)] = self.connection.lifetimes[queue]
-            routes[tube] = lifetime._replace(session=self._transport.session)
+            routes = self._transport.routes
+            if declared := self.connection.lifetimes.get(queue):
+                routes.add(exchange, queue, to_tube(queue), declared, self._client)
+            lifetime = lifetime._replace(session=self._transport.session)
+            routes.add(exchange, queue, tube, lifetime, self._client)
 
     def get_table(self, exchange: str) -> list[tuple[str, object, str]]:
         """Return the bindings of an exchange."""
@@ -494,7 +479,9 @@ class Channel(virtual.Channel):
         self, queue: str, exchange: str = "", routing_key: str = "", *arguments: Any, **options: Any
     ) -> None:
         self.state.binding_delete(queue, exchange, routing_key)
-        self._undeclare(binding_tube(exchange, routing_key, self._own_name(queue)))
+        tube = binding_tube(exchange, routing_key, self._own_name(queue))
+        self._transport.routes.remove_binding(exchange, tube)
+        self._undeclare(tube)
 
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any
@@ -504,6 +491,7 @@ class Channel(virtual.Channel):
             return
         for exchange, routing_key, _ in list(self.state.queue_bindings(queue)):
             self.queue_unbind(queue, exchange, routing_key)
+        self._transport.routes.remove_queue(queue)
         self._purge(queue)
         self._undeclare(self.find_tube(queue))
         self.connection.lifetimes.pop(queue, None)

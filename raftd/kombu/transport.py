@@ -12,7 +12,6 @@ from itertools import cycle
 from secrets import token_hex
 from time import monotonic
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from kombu.transport import virtual
 
@@ -27,10 +26,8 @@ from raftd.client.brokers.support import (
 )
 from raftd.client.errors import CONNECTION_ERRORS
 from raftd.client.url_parameters import without_secrets
-from raftd.kombu.channel import Channel, Lifetime, SessionKey
-
-#: The `routes` of each kombu connection. They outlive a transport, which a reconnect replaces.
-_routes: WeakKeyDictionary[Any, dict[str, dict[str, Lifetime]]] = WeakKeyDictionary()
+from raftd.kombu.channel import Channel
+from raftd.kombu.routes import Lifetime, Routes, SessionKey
 
 
 def _find_url(connection: Any) -> str:
@@ -72,8 +69,7 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Transport:
         self._connect()
         self._reset()
-        #: For each exchange, the tubes of the durable queues and bindings that were declared.
-        self.routes = _routes.setdefault(self.client, {})
+        self.routes = Routes(self.client.alt or [_find_url(self.client)])
         super().establish_connection()
         return self
 

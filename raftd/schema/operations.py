@@ -94,6 +94,8 @@ class Put(_Operation, frozen=True, tag=1):
     With `is_buried`, the jobs are created buried, so that no worker can reserve them.
 
     With `may_overfill`, a follow-up also has an allowance beyond the size limits of its tubes.
+
+    With `is_retry`, the jobs repeat a failed task, so the put does not start their time to live.
     """
 
     tube: str
@@ -115,6 +117,7 @@ class Put(_Operation, frozen=True, tag=1):
     is_pinned: Annotated[bool | None, Since(9, is_optional=True)] = None
     is_buried: Annotated[bool, Since(9)] = False
     may_overfill: Annotated[bool, Since(9, is_optional=True)] = False
+    is_retry: Annotated[bool, Since(10, is_optional=True)] = False
 
     @property
     def tubes(self) -> tuple[str, ...]:

@@ -296,6 +296,20 @@ def test_message_is_buried_if_its_result_ttl_is_invalid(broker, backend, worker,
     assert "invalid result_ttl" in raftd.peek_next("invalid-ttl", "buried").error
 
 
+def test_retry_has_no_time_to_live(broker, raftd, worker):
+    runs = []
+
+    def fail_once():
+        runs.append(1)
+        if len(runs) == 1:
+            raftd.set_policy("retried-late", {"ttl_s": 0.01})
+            raise dramatiq.Retry(delay=100)
+
+    dramatiq.actor(fail_once, broker=broker, queue_name="retried-late").send()
+    broker.join("retried-late", timeout=WAIT_MS)
+    assert len(runs) == 2
+
+
 def test_prefetched_message_does_not_start_after_its_time_to_live(broker, raftd):
     started, may_return = [], threading.Event()
 

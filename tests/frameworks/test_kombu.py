@@ -22,7 +22,7 @@ from raftd.client.brokers.batches import call_all  # noqa: E402
 from raftd.client.brokers.follow_ups import publish  # noqa: E402
 from raftd.client.brokers.pipeline import Pipeline, close_pipeline, open_pipeline  # noqa: E402
 from raftd.client.calls import tubes as tube_calls  # noqa: E402
-from raftd.kombu import from_tube, to_tube  # noqa: E402
+from raftd.kombu import from_tube, routes, to_tube  # noqa: E402
 from raftd.kombu.transport import _find_url  # noqa: E402
 from raftd.testing.local_cluster import free_ports, wait_for  # noqa: E402
 from tests.client.harness import reject_operations  # noqa: E402
@@ -466,6 +466,52 @@ def test_routes_are_declared_again_in_a_new_session(connection, raftd, kind, rec
     connection.Producer().publish(1, exchange=name, routing_key="key")
     assert raftd.stats(name) is not None
     assert raftd.stats(name).ready == 1
+
+
+def test_routes_outlive_the_connection_that_declared_them(connection, raftd):
+    name = str(uuid4())
+    with connection.clone() as other:
+        kombu.Queue(name, kombu.Exchange(name, "topic"), "feed.#")(other).declare()
+    forget(raftd, connection.ensure_connection(), name)
+    connection.Producer().publish(1, exchange=name, routing_key="feed.a")
+    assert raftd.stats(name) is not None
+    assert raftd.stats(name).ready == 1
+
+
+@pytest.mark.parametrize("removal", ["unbind", "delete"])
+def test_route_that_another_connection_removes_is_not_declared_again(connection, raftd, removal):
+    name = str(uuid4())
+    queue = kombu.Queue(name, kombu.Exchange(name), "key")
+    queue(connection).declare()
+    with connection.clone() as other:
+        if removal == "delete":
+            queue(other).delete()
+        else:
+            queue(other).unbind_from(queue.exchange, "key")
+    forget(raftd, connection, name)
+    connection.Producer().publish(1, exchange=name, routing_key="key")
+    assert raftd.stats(f"kombu;{name};key;{name}") is None
+
+
+def test_routes_are_limited_and_separate_for_each_url_and_client(raftd, node_url):
+    session, own = (b"token", 0), routes.Routes(["raftd://ann:secret@a"])
+    with patch.multiple(routes, _tables={}, _MAX_ROUTES=2), Client(node_url) as other:
+        for name in "abc":
+            own.add(name, name, name, routes.Lifetime(session=session), raftd)
+        assert [len(own.find_outdated(name, other, (b"", 0))) for name in "abc"] == [0, 1, 1]
+        own.find_outdated("c", other, (b"", 0))[0].sessions[other] = (b"", 0)
+        assert not own.find_outdated("c", raftd, session)
+        assert not routes.Routes(["raftd://bob:secret@a"]).find_outdated("b", other, (b"", 0))
+
+
+@pytest.mark.parametrize(("retries", "has_ttl"), [(0, True), (1, False)])
+def test_retry_of_a_task_has_no_time_to_live(connection, raftd, retries, has_ttl):
+    name = str(uuid4())
+    raftd.set_policy(name, {"ttl_s": 600})
+    connection.Producer().publish(1, routing_key=name, headers={"task": "a", "retries": retries})
+    job = raftd.reserve(name, timeout=10)
+    job.delete()
+    assert (job._reservation.job.ttl_left_ms is not None) == has_ttl
 
 
 @pytest.mark.parametrize("lost", ["a", "b", "ab"])

@@ -301,6 +301,26 @@ def test_worker_warns_if_an_early_acknowledgement_defeats_a_limit(
     assert ("(concurrency) does not apply" in caplog.text) == (ack_type == "when_received")
 
 
+def test_retry_has_no_time_to_live(node_url, raftd):
+    broker = RaftdBroker(node_url, tube="taskiq-retried").with_middlewares(SimpleRetryMiddleware())
+    raftd.set_policy("taskiq-retried", {"ttl_s": 600})
+
+    @broker.task(retry_on_error=True)
+    async def fail():
+        raise ValueError
+
+    async def run():
+        messages, receiver = broker.listen(), Receiver(broker, max_async_tasks=1)
+        await fail.kiq()
+        first = await anext(messages)
+        await asyncio.create_task(receiver.callback(first))
+        retry = await anext(messages)
+        await broker.shutdown()
+        return [message.attempt._job._reservation.job.ttl_left_ms for message in (first, retry)]
+
+    assert [left_ms is None for left_ms in asyncio.run(run())] == [False, True]
+
+
 def test_prefetched_task_does_not_start_after_its_time_to_live(node_url, raftd):
     broker, started = RaftdBroker(node_url, tube="taskiq-perishable"), []
     raftd.set_policy("taskiq-perishable", {"ttl_s": 0.5})

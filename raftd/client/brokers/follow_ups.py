@@ -91,6 +91,16 @@ def mark_broker_puts() -> Iterator[None]:
         put_calls.may_overfill.reset(previous)
 
 
+@contextmanager
+def mark_retry(is_retry: bool) -> Iterator[None]:
+    """Set whether the puts in the block retry a failed task, which has no time to live."""
+    previous = put_calls.is_retry.set(is_retry)
+    try:
+        yield
+    finally:
+        put_calls.is_retry.reset(previous)
+
+
 def is_temporary(error: BaseException) -> bool:
     """Return whether a task should run again after this publish error, rather than be buried."""
     return isinstance(error, (*NO_ROOM_ERRORS, *CONNECTION_ERRORS, Draining))

@@ -46,6 +46,8 @@ is_follow_up: ContextVar[bool | None] = ContextVar("raftd_is_follow_up", default
 #: Whether these follow-ups may also exceed the size limits of a tube. Only the brokers set it: a
 #: handler can react to a full tube, but a task's retry or next step is sent by its framework.
 may_overfill: ContextVar[bool] = ContextVar("raftd_may_overfill", default=False)
+#: Whether puts are a framework's retry of a failed task. Only the brokers set it.
+is_retry: ContextVar[bool] = ContextVar("raftd_is_retry", default=False)
 
 
 class PutOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -132,6 +134,7 @@ def put(tube: str, bodies: list[bytes], options: PutOptions) -> Call[list[int]]:
         is_follow_up=is_follow_up.get(),
         is_pinned=options.is_pinned,
         may_overfill=may_overfill.get(),
+        is_retry=is_retry.get(),
     )
     if key:
         fingerprint = _fingerprint(operation, options.run_at)

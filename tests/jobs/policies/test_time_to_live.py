@@ -44,6 +44,15 @@ def test_an_own_time_to_live_ends_with_a_failure_and_restarts_with_a_kick():
     assert queue.outcome(1) == "expired"
 
 
+@pytest.mark.parametrize(("is_retry", "outcome"), [(True, "pending"), (False, "expired")])
+def test_a_retry_by_a_framework_has_no_time_to_live(is_retry, outcome):
+    queue = Tracked(mail=POLICY)
+    queue.add(is_retry=is_retry)
+    queue.restarted()
+    queue.later(10 * TTL_MS)
+    assert queue.outcome(1) == outcome
+
+
 def test_a_delivery_states_the_rest_of_the_time_to_live():
     queue = Tracked(mail=POLICY)
     queue.add(count=2)

@@ -175,6 +175,7 @@ class SimSession:
                         if z % 7 == 0 and not unique
                         else (),
                         only_existing=x % 13 == 0,
+                        is_retry=x % 3 == 1,
                         **self._choose_details(x, y),
                     )
                 )

@@ -41,6 +41,7 @@ class PutFields(NamedTuple):
     is_pinned: bool | None = None
     is_buried: bool = False
     may_overfill: bool = False
+    is_retry: bool = False
 
 
 def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -> list[Any]:

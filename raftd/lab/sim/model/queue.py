@@ -815,7 +815,7 @@ class Model:
             groups.enter_line(self, job)
             self.bury(job)
             return
-        if not is_waiting:
+        if not is_waiting and not put.is_retry:
             self.start_ttl(job)
         self.enqueue(job, delay_ms + is_waiting * dependencies.WAITING_MS)
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from raftd.jobs import placement
 from raftd.jobs.handlers import operation_table, replay, schedules
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.tube import Tube
@@ -136,6 +137,15 @@ def _time_to_live_restarted_by_a_release(original: Any) -> Any:
 @mutant("time to live discards a job that has failed", retries, "DEPARTURES_LEVEL")
 def _time_to_live_discards_a_job_that_has_failed(original: Any) -> Any:
     return FEATURE_LEVEL + 1
+
+
+@mutant("time to live applies to a framework's retry", placement, "place")
+def _time_to_live_applies_to_a_retry(original: Any) -> Any:
+    def place(machine: Any, job: Any, event: Any, session: Any, put: Any, *rest: Any) -> None:
+        put = put and msgspec.structs.replace(put, is_retry=False)
+        original(machine, job, event, session, put, *rest)
+
+    return place
 
 
 @mutant("delivery omits the time to live", records, "find_ttl_left_ms")
