@@ -35,9 +35,10 @@ from raftd.jobs.handlers import (
     schedules,
     tube_operations,
 )
+from raftd.jobs.model.job import JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import GatewayState
-from raftd.jobs.policies import job_expiry
+from raftd.jobs.policies import job_expiry, records
 from raftd.jobs.sessions import clients, connections, subscriptions
 from raftd.jobs.snapshot.disposal import clear_in_steps
 from raftd.jobs.snapshot.hashes import is_comparable, summarize
@@ -232,9 +233,13 @@ class StateMachine(Queue):
     def close_all_sessions(self) -> None:
         """Close all gateways and sessions, release their jobs, and suspend idle periods.
 
-        This prepares the state for a new cluster.
+        This prepares the state for a new cluster. The time to live of a reserved job ends, because
+        the job may have started.
         """
         self.select_costs()
+        for job in self.jobs.values():
+            if job.state is JobState.RESERVED:
+                records.cancel_expiry(self, job)
         for gateway in list(self.gateways.values()):
             connections.close_gateway(self, gateway.node, gateway.incarnation)
         for session in list(self.clients.sessions.values()):
@@ -293,7 +298,7 @@ def fire_timers(queue: Queue) -> None:
 
 def fire(queue: Queue, timer: Timer) -> None:
     """Perform the action of a timer that is due."""
-    _, kind, id = timer
+    due_ms, kind, id = timer
     if kind is Kind.DELAY:
         job = queue.jobs[cast(int, id)]
         reservations.dequeue(queue, job)
@@ -317,7 +322,7 @@ def fire(queue: Queue, timer: Timer) -> None:
     elif kind is Kind.UNUSED:
         tube_operations.lease_timed_out(queue, queue.tubes[cast(str, id)])
     elif kind is Kind.PARENT:
-        parent_closing.timer_fired(queue, cast(int, id))
+        parent_closing.timer_fired(queue, cast(int, id), due_ms)
     elif kind is Kind.GROUP_RULES:
         groups.update_next_group(queue, queue.tubes[cast(str, id)])
     elif kind is Kind.EXPIRE:

@@ -76,7 +76,7 @@ KEY_EXPIRY_LEVEL = 10
 #: for room in its tube.
 SCHEDULE_UPDATE_LEVEL = 10
 
-#: From this level on, the idle periods of a restored state begin with the new cluster.
+#: From this level on, idle periods begin again after an outage or a restore.
 IDLE_PERIODS_LEVEL = 10
 
 #: From this level on, each job that leaves the queue is counted, a replay evicts no job, a failed

@@ -1,4 +1,4 @@
-"""The idle periods of tubes and open parents begin with the cluster that a restore creates."""
+"""The idle periods of tubes and open parents begin again after a restore or an outage."""
 
 from __future__ import annotations
 
@@ -22,12 +22,17 @@ PUTS = {
 }
 
 
-def restore(kind: str, level: int = FEATURE_LEVEL) -> Policies:
-    """Return a queue with one job, restored from a backup near the end of the job's period."""
+def start(kind: str, level: int = FEATURE_LEVEL) -> Policies:
     queue = Policies()
     queue.machine.level = level
     queue.set(mail=Policy(expires_ms=PERIOD_MS))
     queue.do(*PUTS[kind])
+    return queue
+
+
+def restore(kind: str, level: int = FEATURE_LEVEL) -> Policies:
+    """Return a queue with one job, restored from a backup near the end of the job's period."""
+    queue = start(kind, level)
     queue.later(PERIOD_MS - 1)
     for _ in range(2):  # a backup that leaves out damaged jobs also closes the sessions
         queue.machine.close_all_sessions()
@@ -71,6 +76,47 @@ def test_restart_of_a_node_does_not_extend_an_idle_period(kind):
     assert len(queue.machine.jobs) == 1
     queue.later(1)
     assert len(queue.machine.jobs) == 0
+
+
+@pytest.mark.parametrize("kind", ["unused tube", "open parent"])
+def test_idle_period_begins_again_after_each_outage(kind):
+    queue = start(kind)
+    for _ in range(2):
+        queue.later(DAY_MS)
+        queue.restarted()
+    check_expires_after_one_period(queue)
+
+
+@pytest.mark.parametrize("kind", ["unused tube", "open parent"])
+@pytest.mark.parametrize(
+    ("level", "delay_ms", "jobs"),
+    [(FEATURE_LEVEL, 1_000, 0), (FEATURE_LEVEL, 1_001, 1), (VERSION_0_4_LEVEL, DAY_MS, 0)],
+)
+def test_delay_of_a_timer_that_counts_as_an_outage(kind, level, delay_ms, jobs):
+    queue = start(kind, level)
+    queue.later(PERIOD_MS + delay_ms)
+    assert len(queue.machine.jobs) == jobs
+
+
+def test_second_restore_does_not_extend_the_period_of_a_parent():
+    queue = restore("open parent")
+    queue.entry(c.OpenGateway(1, 1), later=DAY_MS)
+    queue.restarted()
+    queue.machine.close_all_sessions()
+    queue.entry(c.OpenGateway(1, 1), later=DAY_MS)
+    check_expires_after_one_period(queue)
+
+
+@pytest.mark.parametrize("running_ms", [0, PERIOD_MS])
+def test_running_job_outlives_its_time_to_live_in_a_restore(running_ms):
+    queue = Policies(mail=Policy(ttl_ms=PERIOD_MS))
+    running, _ = queue.put(), queue.put()
+    queue.take()
+    queue.later(running_ms)
+    queue.machine.close_all_sessions()
+    queue.restarted()
+    queue.later(DAY_MS)
+    assert [job.id for job in queue.machine.jobs.values()] == [running]
 
 
 def test_restored_parent_can_be_closed():

@@ -241,8 +241,51 @@ def test_completed_schedules_of_one_user_do_not_displace_those_of_another():
     run_once(queue, "first")
     for number in range(MAX_SCHEDULES + 5):
         table.complete(Schedule(f"s{number}", 1, operations.Plan("mail", JOB, at_ms=1)), "ann")
-    assert list(table.completed) == ["first", *(f"s{n}" for n in range(6, MAX_SCHEDULES + 5))]
+    names = [name for name, _ in table.completed]
+    assert names == ["first", *(f"s{n}" for n in range(6, MAX_SCHEDULES + 5))]
     assert run_once(queue, "first") == 0
+
+
+def test_users_keep_their_own_completed_schedules_of_the_same_name():
+    queue = Schedules()
+    table = queue.machine.schedules
+    theirs = operations.Plan("other", JOB, at_ms=1)
+    table.complete(Schedule("daily", 7, theirs), "ann")
+    assert [run_once(queue), run_once(queue)] == [1, 0]
+    queue.change(operations.SetSchedule("daily", None))
+    queue.plan()
+    queue.restarted()
+    assert queue.machine.schedules.find_unchanged("daily", theirs, None, "ann") == 7
+    assert queue.machine.schedules.find_unchanged("daily", theirs, None, "") == 0
+
+
+def test_a_completed_schedule_runs_again_after_it_is_removed():
+    queue = Schedules()
+    run_once(queue)
+    queue.change(operations.SetSchedule("daily", None))
+    assert run_once(queue) == 1
+
+
+def test_a_user_can_remove_their_completed_schedule():
+    queue = Secured()
+    plan = operations.Plan("mail", JOB, at_ms=1_000)
+    queue.do(c.ChangeSchedule(ROOT, operations.SetSchedule("once", plan)))
+    queue.entry(c.Tick("once", 1, 0, 1_000, False))
+    queue.entry(c.Tick("once", 1, 1_000, 0, True))
+    queue.as_user(2, queue.user("ann"))
+    removal = operations.SetSchedule("once", None)
+    assert queue.do(c.ChangeSchedule(2, removal)) == [(2, r.NotFound())]
+    assert queue.do(c.ChangeSchedule(ROOT, removal)) == [(ROOT, r.ScheduleSet(2))]
+    assert not queue.machine.schedules.completed
+
+
+def test_a_schedule_forgets_its_job_in_another_tube():
+    queue = Schedules()
+    queue.plan(skips_overlap=True)
+    queue.tick(0, 1_000)
+    queue.tick(1_000, 2_000)
+    queue.change(operations.SetSchedule("daily", replace(queue.daily.plan, tube="other")))
+    assert [queue.tick(2_000, 3_000, version=2), queue.tick(3_000, 4_000, version=2)] == [1, 0]
 
 
 def test_a_manual_run_does_not_hide_the_unfinished_job():

@@ -103,7 +103,10 @@ CAUGHT_BY = {
         "tests/jobs/test_schedules.py", "test_each_occurrence_is_put_once_despite_leader_changes"
     ),
     "idle periods include the restore": find_test(
-        "tests/jobs/test_idle_periods.py", "test_restored_parent_can_be_closed"
+        "tests/jobs/test_idle_periods.py",
+        "test_idle_period_of_an_older_backup_begins_when_the_level_rises",
+        "unused tube",
+        9,
     ),
     "cycle of dead letter tubes accepted": find_test(
         "tests/jobs/policies/test_policies.py", "test_cycles_of_dead_letter_tubes_are_rejected"

@@ -186,9 +186,15 @@ def run(name: str, cluster: ClusterClient) -> None:
 def remove(name: str, version: int | None, cluster: ClusterClient) -> None:
     """Remove the schedule NAME. Existing jobs are not affected.
 
-    Exit with status 1 if the schedule does not exist.
+    Exit with status 1 if the schedule does not exist. A one-time schedule of yours that has run no
+    longer exists, but is forgotten, so that you can add it again.
     """
-    info = _find_schedule(cluster, name)
+    try:
+        info = _find_schedule(cluster, name)
+    except CommandRefused:
+        if not version:
+            cluster.client.set_schedule(name, None, 0)
+        raise
     cluster.client.set_schedule(name, None, info.version if version is None else version)
 
 

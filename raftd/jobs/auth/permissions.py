@@ -197,7 +197,8 @@ def require_schedule(
     """Require manage and put permissions on the schedule's tube.
 
     Pausing, resuming and removing require only manage permission. If permission is denied, the
-    schedule is reported as not found, unless the operation creates or replaces it.
+    schedule is reported as not found, unless the operation creates or replaces it. Users can remove
+    the records of their own completed schedules.
     """
     existing = queue.schedules.by_name.get(operation.name)
     plan = operation.plan if isinstance(operation, o.SetSchedule) else None
@@ -211,4 +212,8 @@ def require_schedule(
     refused = _require(queue, session, *required)
     if plan is not None:
         return refused
-    return r.NotFound() if refused or existing is None else None
+    is_own_record = (
+        isinstance(operation, o.SetSchedule)
+        and (operation.name, identity(queue, session)) in queue.schedules.completed
+    )
+    return r.NotFound() if refused or (existing is None and not is_own_record) else None

@@ -41,7 +41,6 @@ class CompletedSchedule(NamedTuple):
 
     version: int
     plan_hash: bytes
-    owner: str
 
 
 def _sort_headers(plan: Plan) -> Plan:
@@ -81,8 +80,8 @@ class Schedules:
         self.last_version = 0
         #: The user (`Access.identity`) who has set each schedule, since feature level 9.
         self.owners: dict[str, str] = {}
-        #: At most `MAX_SCHEDULES` records, oldest first. Since `SCHEDULE_UPDATE_LEVEL`.
-        self.completed: dict[str, CompletedSchedule] = {}
+        #: At most `MAX_SCHEDULES` records by (name, owner), oldest first.
+        self.completed: dict[tuple[str, str], CompletedSchedule] = {}
         self.body_bytes = 0  # total size of the job bodies and headers
         #: (next_ms, name) of the schedules that are not paused.
         self.due: SortedPages[tuple[int, str]] = SortedPages()
@@ -105,20 +104,29 @@ class Schedules:
         If there are too many records, remove the oldest record of the owner with the most.
         """
         completed = self.completed
-        completed[schedule.name] = CompletedSchedule(
-            schedule.version, _hash_plan(schedule.plan), owner
+        completed[schedule.name, owner] = CompletedSchedule(
+            schedule.version, _hash_plan(schedule.plan)
         )
         if len(completed) > MAX_SCHEDULES:
-            counts = Counter(record.owner for record in completed.values())
-            del completed[max(completed, key=lambda name: counts[completed[name].owner])]
+            counts = Counter(user for _, user in completed)
+            del completed[max(completed, key=lambda key: counts[key[1]])]
 
-    def find_unchanged(self, name: str, plan: Plan, version: int | None) -> int:
-        """Return the version of the schedule if `set` would only repeat its plan, or else 0."""
-        existing, record = self.by_name.get(name), self.completed.get(name)
-        if existing is not None and version in (None, existing.version):
-            return existing.version if _sort_headers(plan) == _sort_headers(existing.plan) else 0
-        if record is not None and not version:
-            return record.version if _hash_plan(plan) == record.plan_hash else 0
+    def find_unchanged(self, name: str, plan: Plan, version: int | None, user: str) -> int:
+        """Return the version of the schedule if `set` would only repeat its plan, or else 0.
+
+        The record of another user counts too, unless `user` replaces an existing schedule.
+        """
+        existing = self.by_name.get(name)
+        if version not in (None, existing.version if existing is not None else 0):
+            return 0
+        if existing is not None and _sort_headers(plan) == _sort_headers(existing.plan):
+            return existing.version
+        if plan.at_ms:
+            plan_hash = _hash_plan(plan)
+            for (completed_name, owner), record in self.completed.items():
+                is_same = completed_name == name and record.plan_hash == plan_hash
+                if is_same and (existing is None or owner == user):
+                    return record.version
         return 0
 
     def set(
@@ -126,7 +134,8 @@ class Schedules:
     ) -> r.ScheduleSet | r.ScheduleRefused:
         """Create, replace or remove a schedule.
 
-        With `keeps_state`, a replacement keeps all state but the next occurrence of other times.
+        With `keeps_state`, a replacement keeps all state but the next occurrence of other times
+        and the last job of another tube.
         """
         existing = self.by_name.get(name)
         current_version = existing.version if existing is not None else 0
@@ -138,10 +147,14 @@ class Schedules:
         if existing is not None:
             self.drop(existing)
         if plan is not None:
-            self.completed.pop(name, None)
             old = existing if existing is not None and keeps_state else Schedule(name, 0, plan)
             next_ms = old.next_ms if _has_same_times(old.plan, plan) else 0
-            self.add(replace(old, version=self.last_version, plan=plan, next_ms=next_ms))
+            last_job = old.last_job if old.plan.tube == plan.tube else 0
+            self.add(
+                replace(
+                    old, version=self.last_version, plan=plan, next_ms=next_ms, last_job=last_job
+                )
+            )
         return r.ScheduleSet(self.last_version)
 
     def pause(self, name: str, is_paused: bool) -> r.NotFound | r.Paused:

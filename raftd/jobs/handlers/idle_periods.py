@@ -1,9 +1,11 @@
-"""The idle periods of a restored state, which begin with the new cluster (docs/backups.md).
+"""Idle periods, which begin again after an outage or a restore (docs/queues.md: Temporary tubes).
 
-An unused tube and an open parent are removed unless a client acts within a period. No client can
-act between a backup and the start of the new cluster, and the time of that start is not known in
-advance. A restore therefore moves these timers out of reach, which a snapshot of any feature level
-can express, and one of the cluster's first entries sets them again.
+An unused tube and an open parent are removed unless a client acts within a period. A working leader
+appends an entry when a timer is due, so a timer that fires late shows that clients could not act.
+
+No client can act between a backup and the start of the new cluster either, and the time of that
+start is not known in advance. A restore therefore moves these timers out of reach, which a snapshot
+of any feature level can express, and one of the cluster's first entries sets them again.
 """
 
 from __future__ import annotations
@@ -18,6 +20,13 @@ from raftd.schema.levels import IDLE_PERIODS_LEVEL
 
 #: A log time that is never reached. A suspended timer is set to this time plus its period.
 _SUSPENDED_MS = 1 << 60
+#: The longest delay of a timer that does not count as an outage.
+_MAX_DELAY_MS = 1_000
+
+
+def is_interrupted(queue: Queue, due_ms: int) -> bool:
+    """Return whether the cluster was unavailable when a timer that fires now was due."""
+    return queue.level >= IDLE_PERIODS_LEVEL and queue.now_ms - due_ms > _MAX_DELAY_MS
 
 
 def suspend(queue: Queue) -> None:
@@ -28,7 +37,8 @@ def suspend(queue: Queue) -> None:
     for id, parent in queue.workflows.parents.items():
         job, due_ms = queue.jobs.get(id), parent.timer_ms
         if parent.is_open and job is not None and due_ms is not None and due_ms < _SUSPENDED_MS:
-            parents_and_replacements.set_timer(queue, id, _SUSPENDED_MS + due_ms - job.created_ms)
+            period_ms = parent.find_period_ms(job.created_ms)
+            parents_and_replacements.set_timer(queue, id, _SUSPENDED_MS + period_ms)
 
 
 def restart(queue: Queue) -> None:
@@ -41,5 +51,4 @@ def restart(queue: Queue) -> None:
             tube = queue.tubes[cast(str, id)]
             tube_expiry.reset(queue, tube, tube.is_temporary)
         else:
-            due_ms += queue.now_ms - _SUSPENDED_MS
-            parents_and_replacements.set_timer(queue, cast(int, id), due_ms)
+            parents_and_replacements.restart_period(queue, cast(int, id), due_ms - _SUSPENDED_MS)

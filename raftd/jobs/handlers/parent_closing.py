@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.handlers import cancel_and_progress
+from raftd.jobs.handlers import cancel_and_progress, idle_periods
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import removal
@@ -49,8 +49,11 @@ def close(queue: Queue, session: AnySession, id: int) -> r.Touched | Refusal:
     return r.Touched()
 
 
-def timer_fired(queue: Queue, id: int) -> None:
+def timer_fired(queue: Queue, id: int, due_ms: int) -> None:
     job, parent = queue.jobs.get(id), queue.workflows.parents[id]
+    if job is not None and parent.is_open and idle_periods.is_interrupted(queue, due_ms):
+        parents_and_replacements.restart_period(queue, id, parent.find_period_ms(job.created_ms))
+        return
     parents_and_replacements.set_timer(queue, id, None)
     if job is None:
         _cancel_next_child(queue, id)

@@ -97,11 +97,12 @@ def _would_overlap(queue: Queue, plan: o.Plan, id: int) -> bool:
 def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) -> r.ScheduleReply:
     """Create, replace or remove a schedule. Setting an unchanged schedule has no effect."""
     name, plan = operation.name, operation.plan
+    user = permissions.identity(queue, session)
     keeps_state = queue.level >= SCHEDULE_UPDATE_LEVEL
     if (
         keeps_state
         and plan is not None
-        and (version := queue.schedules.find_unchanged(name, plan, operation.version))
+        and (version := queue.schedules.find_unchanged(name, plan, operation.version, user))
     ):
         return r.ScheduleSet(version)
     existing = queue.schedules.by_name.get(name)
@@ -111,8 +112,9 @@ def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) ->
     reply = queue.schedules.set(name, plan, operation.version, keeps_state)
     if type(reply) is r.ScheduleSet:
         queue.schedules.owners.pop(name, None)
+        queue.schedules.completed.pop((name, user), None)
         if plan is not None and queue.level >= VERSION_0_4_LEVEL and queue.access.is_enabled:
-            queue.schedules.owners[name] = permissions.identity(queue, session)
+            queue.schedules.owners[name] = user
     if type(reply) is r.ScheduleSet and (exists or plan is not None):
         action = "set-schedule" if plan is not None else "remove-schedule"
         audit.record(queue, session, action, name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from raftd.jobs import reservations
 from raftd.jobs.auth import audit, permissions
 from raftd.jobs.containers.timers import Kind
+from raftd.jobs.handlers import idle_periods
 from raftd.jobs.model.session import AnySession, ClientSession
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import policy_changes, removal, tube_expiry
@@ -109,6 +110,8 @@ def lease_timed_out(queue: Queue, tube: Tube) -> None:
     limited by the entry's budget. The last step removes the declaration and the policy.
     """
     assert tube.lease is not None
+    if idle_periods.is_interrupted(queue, tube.lease.timer_ms):
+        tube_expiry.renew(queue, [tube])
     due_ms = tube.lease.used_ms + tube.lease.duration_ms
     if tube.is_in_use or due_ms > queue.now_ms:
         tube_expiry.set_timer(queue, tube, 0 if tube.is_in_use else due_ms)

@@ -303,7 +303,7 @@ class CompletedSchedulesPiece(Piece, frozen=True, tag=58):
 
     since = 10
 
-    rows: list[tuple[str, CompletedSchedule]]
+    rows: list[tuple[tuple[str, str], CompletedSchedule]]
 
 
 #: name, since, password, grants, tokens, quota, jobs_refilled_us, bytes_refilled_us
@@ -470,6 +470,7 @@ class ParentPiece(Piece, frozen=True, tag=47):
     timer_ms: int | None
     cancelled_up_to: int
     children: list[int]
+    period_ms: Annotated[int, Since(10)] = 0
 
 
 class ParentIdsPiece(Piece, frozen=True, tag=48):

@@ -252,7 +252,8 @@ def _dump_dependencies(workflows: Workflows, max_items: int) -> Iterator[p.Piece
         outcomes = sorted(parent.outcomes.items())
         fields = (id, parent.is_open, outcomes, parent.timer_ms, parent.cancelled_up_to)
         for start in range(0, len(parent.children) or 1, max_items):
-            yield p.ParentPiece(*fields, parent.children[start : start + max_items].tolist())
+            children = parent.children[start : start + max_items].tolist()
+            yield p.ParentPiece(*fields, children, parent.period_ms)
     yield from map(p.ReplacementsPiece, _batches(sorted(workflows.replacements.items()), max_items))
 
 

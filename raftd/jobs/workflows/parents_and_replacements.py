@@ -27,6 +27,12 @@ def open_parent(queue: Queue, job: Job, open_ms: int) -> None:
     set_timer(queue, job.id, queue.now_ms + open_ms)
 
 
+def restart_period(queue: Queue, id: int, period_ms: int) -> None:
+    """Give an open parent its whole period again."""
+    queue.workflows.parents[id].period_ms = period_ms
+    set_timer(queue, id, queue.now_ms + period_ms)
+
+
 def add_child(queue: Queue, job: Job, parent_id: int) -> None:
     """Make `job` a child of `parent_id`, unless that job has expired or been deleted."""
     workflows = queue.workflows

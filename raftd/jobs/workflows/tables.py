@@ -17,7 +17,8 @@ class Parent(Struct, gc=False):
 
     `children` has their ids in order of creation, and `outcomes` counts those that have ended.
     Children before the index `cancelled_up_to` have been cancelled. `timer_ms` is the time of the
-    record's timer, or None.
+    record's timer, or None. `period_ms` is the time allowed for closing the parent, or 0 until that
+    period has been restarted.
     """
 
     is_open: bool
@@ -26,11 +27,17 @@ class Parent(Struct, gc=False):
     timer_ms: int | None = None
     cancelled_up_to: int = 0
     buried: int = 0
+    period_ms: int = 0
 
     @property
     def pending(self) -> int:
         """Number of children that have not ended."""
         return len(self.children) - sum(self.outcomes.values())
+
+    def find_period_ms(self, created_ms: int) -> int:
+        """Return the time allowed for closing an open parent that was put at `created_ms`."""
+        assert self.timer_ms is not None
+        return self.period_ms or self.timer_ms - created_ms
 
     def describe(self) -> Children:
         total = len(self.children)

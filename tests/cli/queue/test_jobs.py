@@ -419,6 +419,13 @@ def test_schedule_can_be_added_run_paused_and_removed(raftd, queue, tube, tmp_pa
     assert f"schedule '{tube}' does not exist" in get_error("schedule", "show", tube)
 
 
+def test_schedule_remove_lets_a_completed_schedule_run_again(raftd, queue, tube):
+    for _ in range(2):
+        queue.set_schedule(tube, {"tube": tube, "at": "2020-01-01T09:00:00+00:00"})
+        queue.reserve(tube, timeout=10).delete()
+        assert "does not exist" in get_error("schedule", "remove", tube)
+
+
 def test_tube_apply_applies_all_policies_or_none(raftd, queue, tube, tmp_path):
     queue.set_policies(
         {f"{tube}1": {"max_jobs": 1}, f"{tube}2": {"max_jobs": 2}, f"{tube}3": {"max_jobs": 3}}

@@ -15,7 +15,10 @@ TEMPORARY = o.Declare("mail", temporary=True)
 
 def check_expires_after(queue, duration_ms):
     queue.restarted()
-    queue.later(duration_ms - 1)
+    end_ms = queue.now + duration_ms - 1
+    while (due_ms := queue.machine.next_due_ms()) < end_ms:  # a late timer would show an outage
+        queue.later(max(0, due_ms - queue.now))
+    queue.later(end_ms - queue.now)
     assert "mail" in queue.machine.tubes
     queue.later(1)
     assert list(queue.machine.tubes) == ["default"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.lab.sim.model import tracking
+from raftd.lab.sim.model import tracking, tube_expiry
 from raftd.lab.sim.model import users as access
 from raftd.lab.sim.model.users import NOT_FOUND, Key, Refusal
 
@@ -45,7 +45,7 @@ def job_created(model: Model, job: Job, parent: int, open_ms: int) -> None:
         model.parents[parent]["children"].append(job["id"])
     if open_ms:
         new = {"open": True, "children": [], "outcomes": [], "cancelled": 0}
-        model.parents[job["id"]] = new | {"due": model.now_ms + open_ms}
+        model.parents[job["id"]] = new | {"due": model.now_ms + open_ms, "period": open_ms}
 
 
 def job_restored(model: Model, job: Job, id: int) -> None:
@@ -115,7 +115,7 @@ def _end_wait(model: Model, job: Job) -> None:
 
 def timer_fired(model: Model, id: int) -> None:
     parent = model.parents[id]
-    parent["due"] = None
+    due_ms, parent["due"] = parent["due"], None
     if id not in model.jobs:
         child = model.jobs.get(parent["children"][parent["cancelled"]])
         parent |= {"cancelled": parent["cancelled"] + 1, "due": model.now_ms}
@@ -124,6 +124,8 @@ def timer_fired(model: Model, id: int) -> None:
         if child is not None and child["parent"]:
             model.spend(model.cost["eviction"])
             tracking.cancel(model, child)
+    elif parent["open"] and tube_expiry.is_after_outage(model, due_ms):
+        parent["due"] = model.now_ms + parent["period"]
     elif parent["open"]:
         model.ended["expired"] += 1
         model.remove(model.jobs[id], "parent-expired")

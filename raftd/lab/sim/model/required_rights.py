@@ -49,6 +49,9 @@ def _check_schedule(model: Model, key: Key, tag: int, name: str, *args: Any) -> 
     required = [("manage", tube) for tube in tubes]
     if tag == _SET_SCHEDULE and args[0] is not None:
         return access.require(model, key, *required, ("manage", args[0][0]), ("put", args[0][0]))
+    caller = access.identity(model, access.find_login(model, key))
+    if tag == _SET_SCHEDULE and (name, caller) in model.completed_schedules and not tubes:
+        return None
     required += [("put", tube) for tube in tubes if tag == _RUN_SCHEDULE]
     return [NOT_FOUND] if not tubes or access.require(model, key, *required) else None
 

@@ -1,7 +1,7 @@
 """Reference model of schedules, used by `queue.py`.
 
 A schedule is a dict of its version, plan, paused flag, next and last occurrences, last job and
-counters. `completed_schedules` has the one-time schedules that have run.
+counters. `completed_schedules` has the one-time schedules that have run, by name and owner.
 """
 
 from __future__ import annotations
@@ -35,10 +35,12 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
         plan, version = rest
         plan = plan and [*plan, *_PLAN_DEFAULTS[len(plan) - 8 :]]
         current_version = schedule["version"] if schedule is not None else 0
-        known = schedule or model.completed_schedules.get(name)
-        is_update = model.level >= _UPDATE_LEVEL and plan is not None and known is not None
-        if is_update and version in (None, current_version) and _is_same(plan, known["plan"]):
-            return [SCHEDULE_SET, known["version"]]
+        caller = access.identity(model, access.find_login(model, key))
+        is_update = model.level >= _UPDATE_LEVEL and plan is not None
+        if is_update and version in (None, current_version):
+            for known in _find_known(model, name, caller):
+                if _is_same(plan, known["plan"]):
+                    return [SCHEDULE_SET, known["version"]]
         if plan is not None and (refusal := _admit_plan(model, key, plan, schedule)):
             return refusal
         if version is not None and version != current_version:
@@ -47,13 +49,12 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
             return [SCHEDULE_REFUSED, "too-many", 0]
         model.last_schedule += 1
         model.schedules.pop(name, None)
+        model.completed_schedules.pop((name, caller), None)
         if plan is not None:
             new = {
                 "version": model.last_schedule,
                 "plan": plan,
-                "owner": access.identity(model, access.find_login(model, key))
-                if model.level >= capacity.LEVEL
-                else "",
+                "owner": caller if model.level >= capacity.LEVEL else "",
                 "paused": False,
                 "next": 0,
                 "last": 0,
@@ -65,8 +66,9 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
                 new |= {key: schedule[key] for key in ("paused", "last", "job", "put", "skipped")}
                 if plan[_TIMES] == schedule["plan"][_TIMES]:
                     new["next"] = schedule["next"]
+                if plan[0] != schedule["plan"][0]:
+                    new["job"] = 0
             model.schedules[name] = new
-            model.completed_schedules.pop(name, None)
         return [SCHEDULE_SET, model.last_schedule]
     if schedule is None:
         return [NOT_FOUND]
@@ -91,6 +93,14 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
     if model.level >= _UPDATE_LEVEL and schedule["plan"][7] and _is_running(model, previous):
         schedule["job"] = previous
     return [INSERTED_MANY, id, 1, False]
+
+
+def _find_known(model: Model, name: str, caller: str) -> list[dict[str, Any]]:
+    """Return the existing and completed schedules that setting `name` must not repeat."""
+    completed = [row for key, row in model.completed_schedules.items() if key[0] == name]
+    if name not in model.schedules:
+        return completed
+    return [model.schedules[name], *(row for row in completed if row["owner"] == caller)]
 
 
 def _is_same(plan: list[Any], other: list[Any]) -> bool:
@@ -162,7 +172,7 @@ def tick(
 
 def _complete(model: Model, name: str, schedule: dict[str, Any]) -> None:
     completed = model.completed_schedules
-    completed[name] = schedule
+    completed[name, schedule["owner"]] = schedule
     if len(completed) > _MAX_SCHEDULES:
         owners = [row["owner"] for row in completed.values()]
         del completed[list(completed)[owners.index(max(owners, key=owners.count))]]

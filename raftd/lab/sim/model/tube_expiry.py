@@ -10,6 +10,8 @@ from typing import Any
 from raftd.lab.sim.model import groups
 
 _TEMPORARY_MS = 1_000
+#: From this feature level on, a timer that is more than `_OUTAGE_MS` late shows an outage.
+_OUTAGES_LEVEL, _OUTAGE_MS = 10, 1_000
 
 Model = Any  # avoids a circular import
 
@@ -41,8 +43,15 @@ def _is_in_use(model: Model, tube: str) -> bool:
     )
 
 
+def is_after_outage(model: Model, due_ms: int) -> bool:
+    """Return whether a timer fires so late that its idle period begins again."""
+    return bool(model.level >= _OUTAGES_LEVEL and model.now_ms > due_ms + _OUTAGE_MS)
+
+
 def timed_out(model: Model, tube: str) -> None:
     lease = model.leases[tube]
+    if is_after_outage(model, lease["due"]):
+        lease["used"] = model.now_ms
     if lease["used"] + lease["duration"] > model.now_ms:
         lease["due"] = 0
         return

@@ -1,4 +1,4 @@
-"""Mutants for changes of schedules, one-time schedules and the idle periods of a restored state."""
+"""Mutants for changes of schedules, one-time schedules and idle periods."""
 
 from __future__ import annotations
 
@@ -12,12 +12,16 @@ from raftd.schema.commands import Tick
 from raftd.schema.operations import Plan
 
 _SCHEDULING = Focus({"session schedule": 150, "session put": 40})
+_OUTAGES = Focus(
+    {"session lease": 60, "session workflow": 150, "power loss everywhere": 3},
+    {"max_fault_ms": 6_000, "tubes": 2},
+)
 _FULL_TUBE = _SCHEDULING._replace(policy="max_jobs")
 
 
 @mutant("unchanged schedule replaced", Schedules, "find_unchanged", focus=_SCHEDULING)
 def _unchanged_schedule_replaced(original: Any) -> Any:
-    return lambda table, name, plan, version: 0
+    return lambda table, name, plan, version, user: 0
 
 
 @mutant("changed schedule starts over", Schedules, "set", focus=_SCHEDULING)
@@ -52,3 +56,8 @@ def _manual_run_hides_the_job(original: Any) -> Any:
 @mutant("idle periods include the restore", idle_periods, "suspend", detected_by_simulator=False)
 def _idle_periods_include_the_restore(original: Any) -> Any:
     return lambda queue: None
+
+
+@mutant("idle periods end during an outage", idle_periods, "is_interrupted", focus=_OUTAGES)
+def _idle_periods_end_during_an_outage(original: Any) -> Any:
+    return lambda queue, due_ms: False
