@@ -52,8 +52,8 @@ EXCLUDED = {
 EXCLUDED_OF = {
     "raftd job": {"what"},
     "raftd log": {"type", "token", "proof", "salt", "digest"},
-    "raftd status": {"memory_bytes"},
     # Expired idempotency keys are removed soon after startup. The test of the snapshot finds them.
+    "raftd status": {"memory_bytes", "kept_bytes"},
     "GET /v1/stats": {"keys"},
     "line stats": {"id"},  # of the process
 }
