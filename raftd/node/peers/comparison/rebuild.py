@@ -90,7 +90,7 @@ class Rebuild:
         self._on_note(Note(text, is_warning=True))
 
     def peer_reported(self, peer: int, diverged_index: int) -> None:
-        """As the leader, send a snapshot to a peer that has diverged. 0 means that it has not."""
+        """Send a snapshot to `peer` if this node is the leader and `diverged_index` is not 0."""
         raft = self._node.raft
         if raft.replication is None or raft.diverged_index:
             return

@@ -187,8 +187,9 @@ class StateComparison:
             summaries[peer], digests[peer] = report.summaries, report.digests
             if report.has_unconfirmed_copy:
                 copies.add(peer)
-        return find_verdict(node, summaries, voter_sets, copies), find_verdict(
-            node, digests, voter_sets, copies
+        return (
+            find_verdict(node, summaries, voter_sets, copies),
+            find_verdict(node, digests, voter_sets, copies),
         )
 
     def _compare(self) -> None:

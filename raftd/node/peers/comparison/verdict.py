@@ -41,7 +41,7 @@ def find_verdict(
     """Return the verdict of `node` at the newest index that a peer has hashed too.
 
     If no majority agrees there, an earlier index can decide, because a peer may lag behind. An
-    earlier agreement of all nodes says nothing about a later difference, however.
+    earlier agreement of all nodes does not decide a later difference, however.
 
     `copies` are the nodes with an unconfirmed snapshot from a leader. They would side with that
     leader even if its state is wrong, so they outvote no voter.
