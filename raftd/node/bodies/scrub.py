@@ -101,7 +101,7 @@ class Scrub:
         """Return the state of the current or last pass."""
         current, bodies = self._pass, self._node.machine.bodies
         return ScrubReport(
-            self._is_running or self._comparison.is_running,
+            self.is_checking_files or self._comparison.is_running,
             current.finished_bytes + (current.files[-1].read_bytes if current.files else 0),
             current.total_bytes,
             current.damaged_files,
@@ -110,7 +110,8 @@ class Scrub:
         )
 
     @property
-    def _is_running(self) -> bool:
+    def is_checking_files(self) -> bool:
+        """Whether a pass or its repair is in progress, apart from the comparison of states."""
         is_reading = bool(self._pass.files) or self._pass.is_checking_votes
         return is_reading or self._repair.is_busy or self._compaction.is_replacing
 
@@ -118,7 +119,7 @@ class Scrub:
     def is_repair_complete(self) -> bool:
         """Whether the pass has ended, and the disk has each job of which a copy was found."""
         compaction = self._compaction
-        if self._is_running or compaction.damaged.count:
+        if self.is_checking_files or compaction.damaged.count:
             return False
         return not self._store.bodies.damaged or (
             not compaction.is_taking and not compaction.is_failing and self._repair.is_complete

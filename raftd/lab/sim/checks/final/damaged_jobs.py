@@ -26,7 +26,7 @@ def check_files_replaced(sim: Simulation, process: Process) -> None:
     node = process.node_id
 
     def is_finished() -> bool:
-        is_running = process.node.scrub.report().is_running or process.store.snapshots.is_busy
+        is_running = process.node.scrub.is_checking_files or process.store.snapshots.is_busy
         return not is_running and not process.node.compaction.damaged.count
 
     # A pass that is in progress may have read a file before it was damaged.
@@ -49,7 +49,7 @@ def check_damaged_jobs(sim: Simulation, processes: list[Process]) -> None:
     sim.wait(
         _TIMEOUT_MS,
         lambda: all(
-            _find_damaged(sim, process) <= lost and not process.node.scrub.report().is_running
+            _find_damaged(sim, process) <= lost and not process.node.scrub.is_checking_files
             for process in processes
         ),
         lambda: "I54: a scrub did not repair the jobs of which a running node has an intact copy",
