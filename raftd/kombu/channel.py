@@ -447,11 +447,17 @@ class Channel(virtual.Channel):
         tube = binding_tube(exchange, routing_key, self._own_name(queue))
         persist(self._client, partial(self._declare, tube, lifetime))
         if not is_temporary:
-            routes = self._transport.routes
+            routes, kind = self._transport.routes, self.typeof(exchange).type
             if declared := self.connection.lifetimes.get(queue):
-                routes.add(exchange, queue, to_tube(queue), declared, self._client)
+                routes.add(exchange, queue, to_tube(queue), declared, self._client, kind)
             lifetime = lifetime._replace(session=self._transport.session)
-            routes.add(exchange, queue, tube, lifetime, self._client)
+            routes.add(exchange, queue, tube, lifetime, self._client, kind)
+
+    def typeof(self, exchange: str, default: str = "direct") -> Any:
+        """Return the type of an exchange, which another connection may have declared."""
+        if exchange and exchange not in self.state.exchanges:
+            default = self._transport.routes.find_exchange_type(exchange) or default
+        return super().typeof(exchange, default)
 
     def get_table(self, exchange: str) -> list[tuple[str, object, str]]:
         """Return the bindings of an exchange."""

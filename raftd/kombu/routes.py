@@ -36,6 +36,7 @@ class Route(NamedTuple):
 
     tube: str
     queue: str
+    exchange_type: str
     lifetime: Lifetime
     #: The session in which each client last declared the tube.
     sessions: WeakKeyDictionary[Client, SessionKey | None]
@@ -63,9 +64,19 @@ class Routes:
     def __init__(self, urls: Iterable[str]) -> None:
         self._urls = frozenset(urls)
 
-    def add(self, exchange: str, queue: str, tube: str, lifetime: Lifetime, client: Client) -> None:
+    def add(
+        self,
+        exchange: str,
+        queue: str,
+        tube: str,
+        lifetime: Lifetime,
+        client: Client,
+        exchange_type: str = "direct",
+    ) -> None:
         """Record that `client` has declared `tube` in the session of `lifetime`."""
-        route = Route(tube, queue, lifetime, WeakKeyDictionary({client: lifetime.session}))
+        route = Route(
+            tube, queue, exchange_type, lifetime, WeakKeyDictionary({client: lifetime.session})
+        )
         with _find_lock():
             _tables.setdefault((self._urls, exchange), {})[tube] = route
             if sum(map(len, _tables.values())) > _MAX_ROUTES:
@@ -84,6 +95,12 @@ class Routes:
                 for route in list(_tables[key].values()):
                     if route.queue == queue:
                         _discard(key, route.tube)
+
+    def find_exchange_type(self, exchange: str) -> str | None:
+        """Return the type with which this process has bound a queue to an exchange, or None."""
+        with _find_lock():
+            routes = _tables.get((self._urls, exchange), {}).values()
+            return next((route.exchange_type for route in routes), None)
 
     def find_outdated(self, exchange: str, client: Client, session: SessionKey) -> list[Route]:
         """Return the routes of an exchange that `client` has not declared in `session`."""
