@@ -148,6 +148,8 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, tmp_path_factory, 
             for id, body in backlog.items():
                 with worker.reserve("backlog") as job:
                     assert (job.id, job.body) == (id, body)
+        # `stats` shows the node's own state, so let it catch up in a linearizable read.
+        assert client.ask(b"peek %d" % max(backlog)) == b"NOT_FOUND"
         assert int(client.stats()["current-jobs-ready"]) == producer.count
         client.close()
         assert not any("troubleshooting states" in cluster.log(node) for node in cluster.nodes)

@@ -128,7 +128,8 @@ def main():
             names |= {"Celery": Celery, "app": Celery("shop", broker=names["raftd_url"])}
         with Client() as queue:
             for tube in _TUBES:
-                queue.clear(tube, "ready")
+                # Jobs that earlier examples have left reserved or delayed would return later.
+                queue.cancel_many(list(queue.find(tube)))
                 if "def test_" not in source:
                     queue.put_many(tube, [b"{}"] * 2)
             names["queue"] = queue
