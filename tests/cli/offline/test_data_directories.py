@@ -12,10 +12,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.backups.recover import create_new_cluster
 from raftd.backups.restore import restore
 from raftd.raft.messages import MemberAddress
+from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.vote import LogEnd, VoteFile
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.cli.harness import RAFTD, run
 from tests.processes.harness import ProcessCluster
@@ -493,6 +496,9 @@ def test_node_votes_again_after_accept_tail(tmp_path):
         for number in range(5):
             client.put(b"job %d" % number)
         cluster.close()
+        # The tail is uncertain only if the node was killed before it recorded the end of its log.
+        votes = VoteFile(RealFileSystem(), str(tmp_path / "data/1"))
+        votes.write(replace(votes.read(), log_end=LogEnd()))
         (segment,) = (tmp_path / "data/1/log").glob("*.log")
         data = bytearray(segment.read_bytes())
         # in the last batch, which is followed by allocated space
