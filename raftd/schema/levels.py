@@ -83,6 +83,9 @@ IDLE_PERIODS_LEVEL = 10
 #: attempt ends the time to live, and a delivery states the time to live that is left.
 DEPARTURES_LEVEL = 10
 
+#: From this level on, one rule decides whether an attempt has failed, and when the job runs again.
+FAILURES_LEVEL = 10
+
 
 class Since(NamedTuple):
     """The feature level that introduced a field. The field's default must disable the feature.
