@@ -119,9 +119,10 @@ class Digests:
         is_hashing = self._node.is_hashing or any(each and each.is_hashing for each in reports)
         if is_hashing or raft.tick_count < request.until_tick:
             return False
-        # Another attempt would not help a peer that is down or lags behind.
+        # Another attempt would not help a peer that is down or lags behind. Before the first
+        # attempt, the digest is one that a peer has announced, and no peer has had its grace time.
         is_missed = any(each and max(each.summaries, default=0) > index for each in lacking)
-        if (has_own and not is_missed) or request.attempts == len(_NOTICES_MS):
+        if (has_own and request.attempts and not is_missed) or request.attempts == len(_NOTICES_MS):
             return True
         notice_ms = _NOTICES_MS[request.attempts]
         request.attempts += 1

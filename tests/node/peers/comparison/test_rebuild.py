@@ -147,6 +147,24 @@ def test_scrub_waits_for_a_peer_that_is_about_to_connect():
     assert cluster[node].comparison.result == "diverged"
 
 
+@pytest.mark.parametrize("delay_ms", [0, 20, 40, 60])
+def test_scrub_that_joins_an_announced_digest_waits_for_a_slower_peer(delay_ms):
+    cluster = filled()
+    leader, node = cluster.leader, follower(cluster)
+    change_body(cluster, node)
+    cluster.partition({leader, node}, {leader, 6 - leader - node})
+    cluster[leader].scrub.start()
+    last_index = cluster[node].raft.log.last_index
+    assert cluster.run(1_000, lambda: cluster[leader].raft.log.last_index > last_index)
+    cluster.run(delay_ms)  # around the time at which the node applies that entry
+    cluster[node].scrub.start()
+    cluster.run(1_000)
+    assert cluster[node].comparison.is_running
+    cluster.heal()
+    assert cluster.run(5_000, lambda: not cluster[node].comparison.is_running)
+    assert cluster[node].comparison.result == "diverged"
+
+
 def test_comparison_ends_without_a_quorum():
     cluster = filled(5)
     for node in (3, 4, 5):
