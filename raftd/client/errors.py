@@ -32,7 +32,7 @@ class NotFound(Refused):
 
 
 class ResultGone(NotFound):
-    """The cluster has evicted the result of a framework's task before it expired."""
+    """The cluster has evicted the result of a framework's task, or those of a parent's children."""
 
 
 class TooLarge(Refused):

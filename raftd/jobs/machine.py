@@ -16,10 +16,11 @@ import msgspec
 
 from raftd.jobs import placement, reservations
 from raftd.jobs.capacity import (
-    framework_results,
     kept_data_eviction,
-    key_sweep,
     memory_and_disk_limits,
+    memory_estimate,
+    old_levels,
+    upgrade_sweep,
 )
 from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.containers.timers import Kind, Timer
@@ -47,7 +48,7 @@ from raftd.jobs.state import AddressedReply, Queue
 from raftd.jobs.workflows import groups
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.schema.levels import KEY_EXPIRY_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL, KEY_EXPIRY_LEVEL, VERSION_0_4_LEVEL
 
 #: Step limit for work outside of entries.
 _NO_LIMIT = 1 << 62
@@ -85,7 +86,8 @@ class StateMachine(Queue):
         self.applied_index = index
         self.now_ms = time_ms
         self.select_costs()
-        costs, kept_bytes = self.costs, self.kept.size_bytes
+        costs, kept_bytes, large_bytes = self.costs, self.kept.size_bytes, self.kept.large_bytes
+        set_bytes = self.kept.sets.size_bytes
         self.step_limit = self.steps + costs.carryover
         if (due_ms := self.next_due_ms()) is not None and due_ms <= time_ms:
             reservations.dispatch_remaining(self)
@@ -102,8 +104,10 @@ class StateMachine(Queue):
             fire_timers(self)
         if self.workflows.unblocked:
             reservations.dispatch_unblocked(self)
-        if self.level >= VERSION_0_4_LEVEL:
-            kept_data_eviction.end_entry(self, kept_bytes)
+        if self.level >= BUDGETS_LEVEL:
+            kept_data_eviction.end_entry(self, kept_bytes, large_bytes)
+        elif self.level >= ADMISSION_LEVEL:
+            old_levels.end_entry(self, kept_bytes - set_bytes)
         counts = self.counts
         queued = counts.ready + counts.blocked + counts.delayed + counts.buried
         assert queued + counts.reserved == self.jobs.count, "each job is in one state (I17, I24)"
@@ -128,6 +132,8 @@ class StateMachine(Queue):
                 memory_and_disk_limits.set_disk_space(self, disk)
             case c.MemoryLimit() as limit:
                 memory_and_disk_limits.set_memory_limit(self, limit)
+            case c.DiskLimit() as disk_limit:
+                memory_and_disk_limits.set_disk_limit(self, disk_limit)
             case c.LowMemory() as low_memory if self.level < VERSION_0_4_LEVEL:
                 self.low_memory = low_memory
             case c.Evict(keys, results) if self.level < VERSION_0_4_LEVEL:
@@ -135,10 +141,10 @@ class StateMachine(Queue):
                 self.policies.finished.evict(results)
             case c.Features(level):
                 if self.level < VERSION_0_4_LEVEL <= level:
-                    framework_results.start_conversion(self)
+                    old_levels.start_conversion(self)
                     self.tracking.endings.set_aside()
                 if self.level < KEY_EXPIRY_LEVEL <= level:
-                    key_sweep.start(self)
+                    upgrade_sweep.start(self)
                 self.level = max(self.level, level)
             case c.Tick() as tick:
                 self.charge_to_batch(self.costs.command + self.costs.job)
@@ -255,7 +261,15 @@ class StateMachine(Queue):
         self.is_disk_space_low = False
         self.low_memory = c.LowMemory(False)
         self.space = Space()
-        kept_data_eviction.restore(self)
+        self.restore_limits()
+
+    def restore_limits(self) -> None:
+        """Recompute the values that are derived from a loaded state."""
+        if self.level >= ADMISSION_LEVEL:
+            memory_and_disk_limits.size_outcomes(self)
+            memory_estimate.measure(self)
+            rules = kept_data_eviction if self.level >= BUDGETS_LEVEL else old_levels
+            self.upkeep_due_ms = rules.find_next_due_ms(self)
 
     def clear_in_steps(self) -> Iterator[None]:
         """Clear the state incrementally after it has been replaced."""

@@ -11,6 +11,8 @@ from raftd.jobs.capacity.allowances import Space, Usage
 from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.containers.id_table import IdTable
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
+from raftd.jobs.containers.kept_errors import ErrorUse, KeptErrors
+from raftd.jobs.containers.result_sets import ResultSets
 from raftd.jobs.containers.schedule_table import Schedules
 from raftd.jobs.containers.side_tables import SideTable, SideTables
 from raftd.jobs.containers.sorted_pages import SortedPages
@@ -35,6 +37,7 @@ from raftd.jobs.workflows.tables import Workflows
 from raftd.limits import MAX_ERROR_LENGTH, MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.schema import replies as r
 from raftd.schema.commands import LowMemory, Settings
+from raftd.schema.levels import BUDGETS_LEVEL
 from raftd.schema.operations import AttemptReport
 
 DEFAULT_TUBE = "default"
@@ -89,7 +92,7 @@ class Clients:
 class Policies:
     """Replicated state of all policies."""
 
-    def __init__(self, tables: SideTables, kept: Kept) -> None:
+    def __init__(self, tables: SideTables, kept: Kept, sets: ResultSets) -> None:
         #: Tubes with a policy, in the order in which they first received one.
         self.tubes: dict[str, Tube] = {}
         self.last_version = 0
@@ -102,7 +105,7 @@ class Policies:
         #: Jobs with a unique key, by tube and key.
         self.unique: dict[tuple[str, str], Job] = {}
         self.unique_key_bytes = 0  # total size of the keys in `policy_records`
-        self.finished = FinishedJobs(kept)
+        self.finished = FinishedJobs(kept, sets)
         #: Job totals since the cluster was created.
         self.died = self.expired = self.dropped = 0
         #: Current number of dead jobs across all tubes.
@@ -134,10 +137,12 @@ class Queue:
         self.upkeep_due_ms: int | None = None
         self.kept = Kept()
         self.keys = IdempotencyKeys(self.kept)
-        self.values = Values(self.kept)
+        self.sets = ResultSets(self.kept)
+        self.values = Values(self.kept, self.sets)
         self.side_tables = SideTables()
+        self.kept_errors = KeptErrors(self.side_tables, self.kept)
         self.clients = Clients(self.side_tables)
-        self.policies = Policies(self.side_tables, self.kept)
+        self.policies = Policies(self.side_tables, self.kept, self.sets)
         self.tracking = Tracking(self.side_tables)
         self.workflows = Workflows(self.side_tables)
         self.schedules = Schedules()
@@ -205,8 +210,18 @@ class Queue:
         """Whether the state has reached a member's memory limit."""
         return self.low_memory.is_low
 
+    @property
+    def is_converting(self) -> bool:
+        """Whether the state still has items in the form of an earlier feature level."""
+        return self.space.swept_id is not None or bool(self.values.unconverted)
+
     def has_memory_for_tubes(self, count: int) -> bool:
         """Return whether `count` more tubes can be declared, watched or given a policy."""
+        space = self.space
+        if count and self.is_disk_space_low and space.disk_limit_bytes:
+            max_bytes = space.max_disk_bytes + space.disk_minimum_bytes
+            if self.usage.disk_bytes + count * sizes.TUBE > max_bytes:
+                return False
         return not (count and self.is_memory_low) or (
             len(self.tubes) + count <= self.low_memory.max_tubes
         )
@@ -263,12 +278,31 @@ class Queue:
         return job.failures - self.policy_record(job).ignored_attempts
 
     def store_error(self, id: int, error: str) -> None:
-        """Replace the job's last error, or remove it if memory is too low for the new error."""
+        """Replace the job's last error. Below feature level 10, low memory can remove it."""
         if error:
             errors = self.clients.errors
             errors[id] = error[:MAX_ERROR_LENGTH]
-            if self.is_memory_low and errors.size_bytes > self.low_memory.max_error_bytes:
+            if self.level >= BUDGETS_LEVEL:
+                self.count_errors(id)
+            elif self.is_memory_low and errors.size_bytes > self.low_memory.max_error_bytes:
                 del errors[id]
+
+    def count_errors(self, id: int, owner: str | None = None) -> None:
+        """Count the job's error and failed attempts as kept data, after they have changed.
+
+        By default, they belong to the user who has last reserved the job.
+        """
+        errors, details = self.clients.errors, self.tracking.details
+        error, row = errors.get(id), details.get(id)
+        size_bytes, put_bytes = details.measure(row) if row is not None else (0, 0)
+        self.kept_errors.discard(id)
+        if error is None and size_bytes == put_bytes:
+            return
+        if owner is None:
+            holder = self.holder(self.jobs[id]) if self.access.is_enabled else None
+            owner = self.access.identity(holder.login, self.now_ms) if holder is not None else ""
+        error_bytes = errors.measure(error)[0] if error is not None else 0
+        self.kept_errors[id] = ErrorUse(owner, error_bytes, size_bytes - put_bytes)
 
     # -- tubes --------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from random import Random
 
 from raftd.common.histogram import Histogram
 from raftd.errors import CorruptionError
-from raftd.jobs.capacity import framework_results
+from raftd.jobs import released_clients
 from raftd.jobs.capacity.memory_estimate import estimate_bytes
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level, load
@@ -68,6 +68,8 @@ class NodeState:
         #: Whether a child process is computing the digest of the state. Like a snapshot's process,
         #: it can double the memory in use, so the two never run at the same time.
         self.is_hashing = False
+        #: The disk space from which this node can give kept data its budgets, or 0 if unknown.
+        self.disk_limit_bytes = 0
         #: Work budgets for the current loop iteration, in steps.
         self.budgets = LoopBudgets(config.limits)
         self.gateway = Gateway(
@@ -95,7 +97,7 @@ class NodeState:
         if self.machine.level < VERSION_0_4_LEVEL:
             return False
         if isinstance(put, operations.Put):
-            if put.unique is not None and framework_results.is_value(put):
+            if put.unique is not None and released_clients.is_value(put):
                 return True
             if put.is_follow_up is not None:
                 return put.is_follow_up

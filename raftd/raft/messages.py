@@ -281,7 +281,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False, o
 
     `started_us` is the wall clock time at which the sender's process started, and identifies that
     process. All entries up to `index` are committed, and durable on the sender.
-    `max_memory_bytes` is the sender's memory limit, or 0 if it is unknown.
+    `max_memory_bytes` and `disk_limit_bytes` are the sender's limits, or 0 if they are unknown.
     """
 
     since = 8
@@ -290,6 +290,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False, o
     incarnation: int
     index: int
     max_memory_bytes: int = 0
+    disk_limit_bytes: int = 0
 
 
 Message = (

@@ -487,6 +487,15 @@ class MemoryLimit(_Payload, frozen=True, tag=11):
     node: int
 
 
+class DiskLimit(_Payload, frozen=True, tag=12):
+    """Set the disk space from which kept data receives its budgets, and the smallest budget."""
+
+    since = 10
+
+    size_bytes: int
+    minimum_bytes: int
+
+
 #: The data of an entry. An entry without data only advances log time.
 Payload = (
     Batch
@@ -500,6 +509,7 @@ Payload = (
     | LowMemory
     | Evict
     | MemoryLimit
+    | DiskLimit
 )
 
 _payload_encoder = msgspec.msgpack.Encoder()

@@ -66,6 +66,9 @@ VERSION_0_3_LEVEL = 8
 #: Minimum feature level for the log entries, fields and effects that are new in version 0.4.
 VERSION_0_4_LEVEL = 9
 
+#: From this level on, the state machine enforces the limits on memory and disk space itself.
+ADMISSION_LEVEL = 9
+
 #: From this level on, nodes compare their states.
 COMPARISON_LEVEL = 10
 
@@ -85,6 +88,10 @@ DEPARTURES_LEVEL = 10
 
 #: From this level on, one rule decides whether an attempt has failed, and when the job runs again.
 FAILURES_LEVEL = 10
+
+#: From this level on, each kind of kept data has a budget in memory and on disk, and no result is
+#: rejected for lack of space.
+BUDGETS_LEVEL = 10
 
 
 class Since(NamedTuple):

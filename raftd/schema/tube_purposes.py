@@ -11,8 +11,6 @@ BINDING_TUBE_PREFIX = "kombu;"
 
 #: The delay with which a unique job in a result tube is put to make it a value: a hundred years.
 VALUE_DELAY_S = 100 * 365 * 86_400
-#: Part of the keys and tubes in which Celery stores the state of a chord.
-_CHORD = "chord-unlock-"
 
 Purpose = Literal["jobs", "results", "bindings"]
 
@@ -23,9 +21,14 @@ def find_purpose(tube: str) -> Purpose:
     return "bindings" if tube.startswith(BINDING_TUBE_PREFIX) else "jobs"
 
 
-def is_chord_tube(tube: str) -> bool:
-    """Return whether `tube` holds the state of a single chord."""
-    return tube.startswith(RESULT_TUBE_PREFIX) and _CHORD in tube
+def find_store(tube: str) -> str:
+    """Return the tube `results;NAME`, for that tube and for the tubes `results;NAME;…`."""
+    return ";".join(tube.split(";", 2)[:2])
+
+
+def to_mark_key(set_name: str) -> str:
+    """Return the key of the value that says that a set has been dropped."""
+    return f"dropped {set_name}"
 
 
 def find_tube_of_key(key: str) -> str:
@@ -36,9 +39,10 @@ def find_tube_of_key(key: str) -> str:
     return key.rpartition("/")[0] if key.startswith(RESULT_TUBE_PREFIX) else ""
 
 
-def is_needed_by_chord(tube: str, key: str, body_bytes: int) -> bool:
-    """Return whether to pin a value from a client that does not set `Put.is_pinned`.
-
-    An empty value outside a chord's own tubes marks a chord that has ended.
-    """
-    return _CHORD in tube or (_CHORD in key and body_bytes > 0)
+def describe_dropped_set(results: str, resource: str) -> str:
+    """Return the error for `results` that were dropped for lack of "memory" or "disk" space."""
+    lack = "disk space" if resource == "disk" else "memory"
+    return (
+        f"{results} are gone: the cluster has dropped them for lack of {lack}; use fewer or "
+        f"smaller results, or give the nodes more {lack} (see `raftd docs sizing limits`)"
+    )

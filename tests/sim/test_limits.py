@@ -3,16 +3,17 @@
 import pytest
 
 from raftd.lab.sim import mutants
-from raftd.lab.sim.checks.limits import check_drains
+from raftd.lab.sim.checks.final.draining import check_drains
 from raftd.lab.sim.checks.records import Violation
 from tests.jobs.harness import Queue
 
 
-@pytest.mark.parametrize("is_disk_low", [False, True])
-def test_a_full_queue_drains(is_disk_low):
-    machine = Queue().machine
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("level", [9, 10])
+def test_a_full_queue_drains(level, seed):
+    machine = Queue(level).machine
     before = machine.digest()
-    check_drains(machine, is_disk_low)
+    check_drains(machine, seed)
     assert machine.digest() == before
 
 
@@ -25,10 +26,17 @@ def test_a_full_queue_drains(is_disk_low):
         ("follow-up treated as a producer", "I53"),
         ("tasks overfill a tube without limit", "I28"),
         ("full tube has no allowance", "I53"),
-        ("values count as part of the queue", "I53"),
+        ("errors have no budget", "I52"),
+        ("kept data has no limit on disk", "I52"),
+        ("sets stop all producers", "I53"),
+        ("result rejected for lack of space", "I53"),
+        ("dropped set leaves no mark", "I53"),
+        ("parent receives partial results", "I53"),
+        ("expired results wait for a command", "I53"),
         ("low memory never ends", "I53"),
     ],
 )
 def test_mutant_violates_its_invariant(name, invariant):
     with mutants.applied(name), pytest.raises(Violation, match=invariant):
-        check_drains(Queue().machine, is_disk_low=False)
+        # With the second seed, the disk is larger than the memory.
+        check_drains(Queue().machine, seed=2 if "sets" in name else 0)

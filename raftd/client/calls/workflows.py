@@ -16,7 +16,7 @@ from raftd.client.calls.base import Call, Page
 from raftd.client.calls.puts import JobOptions, KeyedOptions, PutOptions, check_options
 from raftd.client.core.connection import log
 from raftd.client.core.reservations import Reservation
-from raftd.client.errors import ALLOWANCE_USED_UP, NotFound, Refused, TubeFull
+from raftd.client.errors import ALLOWANCE_USED_UP, NotFound, Refused, ResultGone, TubeFull
 from raftd.client.results import GroupStats, HasBody, JobResult
 from raftd.client.retry import Duration
 from raftd.limits import MAX_GROUPS_LISTED
@@ -134,6 +134,8 @@ def child_results(job: int, after: int) -> Call[Page[JobResult, int]]:
     job = jobs.check_id(job)
 
     def convert(reply: w.ChildResults) -> Page[JobResult, int]:
+        if reply.error:
+            raise ResultGone(reply.error)
         if reply.results is None:
             raise NotFound(f"job {job} is not a parent, or does not exist")
         return list(map(jobs.convert_result, reply.results)), None if reply.is_done else reply.after

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from raftd.jobs.auth import quotas
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity import allowances
-from raftd.jobs.capacity.request_costs import Cost
+from raftd.jobs.capacity import allowances, old_levels
+from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import overflow_and_dead_letters
 from raftd.jobs.state import Queue
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
-
-Rejection = r.JobTooBig | r.OutOfMemory | r.OverQuota | r.TubeFull
+from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
 
 
 def find_payer(queue: Queue, session: AnySession) -> User | None:
@@ -27,7 +25,7 @@ def is_follow_up(queue: Queue, session: AnySession, claim: bool | None = None) -
     A claim names no reservation, because Celery deletes a job before its task runs. Any user who
     may work could obtain a reservation anyway.
     """
-    if queue.level < VERSION_0_4_LEVEL:
+    if queue.level < ADMISSION_LEVEL:
         return False
     if claim is None:
         return session.reserved.count > 0
@@ -61,50 +59,52 @@ def admit(
     are admitted only if each would be admitted without evicting a job, and otherwise nothing
     changes (I51).
     """
+    if queue.level < BUDGETS_LEVEL:
+        return old_levels.admit(queue, payer, cost, is_started, run)
     if cost.largest_bytes > queue.settings.max_job_size:
         return r.JobTooBig()
-    level, usage = queue.level, queue.usage
-    size_bytes, memory_bytes = cost.body_bytes, cost.memory_bytes
-    if level < VERSION_0_4_LEVEL:
-        if not is_started and (queue.is_disk_space_low or queue.low_memory.is_low):
-            return r.OutOfMemory()
-    else:
-        size_bytes += cost.other_bytes
-        is_near_limit = 0 < queue.space.limit_bytes < usage.queue_bytes + memory_bytes
-        if (is_near_limit or queue.is_disk_space_low or queue.low_memory.is_low) and (
-            rejection := _check_space(queue, cost, is_started, is_trial=run is not None)
-        ):
-            return rejection
+    usage, memory_bytes = queue.usage, cost.memory_bytes
+    is_near_limit = 0 < queue.space.limit_bytes < usage.queue_bytes + memory_bytes
+    if (is_near_limit or queue.is_disk_space_low or queue.low_memory.is_low) and (
+        rejection := _check_space(queue, cost, is_started, is_trial=run is not None)
+    ):
+        return rejection
     if run is not None:
         if not overflow_and_dead_letters.has_room_in_all(queue, cost.growth):
             return r.TubeFull()
         if payer is not None and not quotas.try_charge_each(payer, run, queue.now_ms):
             return r.OverQuota()
     else:
+        size_bytes, tubes = cost.body_bytes + cost.other_bytes, queue.policies.tubes
         if payer is not None and not quotas.has_quota(payer, cost.jobs, size_bytes, queue.now_ms):
             return r.OverQuota()
-        fits = (
-            not queue.policies.tubes
-            or overflow_and_dead_letters.make_room_in_all(queue, cost.growth)
-            or (is_started and cost.may_overfill and _fits_allowances(queue, cost))
-        )
-        if payer is not None and (fits or level < VERSION_0_3_LEVEL):
-            quotas.charge(payer, cost.jobs, size_bytes, queue.now_ms)
-        if not fits:
+        if tubes and not (
+            overflow_and_dead_letters.make_room_in_all(queue, cost.growth)
+            or (is_started and cost.may_overfill and allowances.fit_in_tubes(tubes, cost.growth))
+        ):
             return r.TubeFull()
-    if level >= VERSION_0_4_LEVEL:
-        usage.queue_bytes += memory_bytes
-        usage.stored_bytes += memory_bytes
-        usage.disk_bytes += memory_bytes + cost.disk_bytes
+        if payer is not None:
+            quotas.charge(payer, cost.jobs, size_bytes, queue.now_ms)
+    usage.queue_bytes += memory_bytes
+    usage.stored_bytes += memory_bytes
+    usage.disk_bytes += memory_bytes + cost.disk_bytes
     return None
 
 
-def _fits_allowances(queue: Queue, cost: Cost) -> bool:
-    tubes = queue.policies.tubes
-    return all(
-        name not in tubes or allowances.fits_allowance(tubes[name], *growth)
-        for name, growth in cost.growth.items()
-    )
+def admit_value(queue: Queue, session: AnySession, cost: Cost) -> Rejection | None:
+    """Admit a value, which needs no space. A worker's quota does not reject it either."""
+    if not queue.access.may_work(session.login, queue.now_ms):
+        return admit(queue, find_payer(queue, session), cost, is_started=False)
+    rejection = admit(queue, None, cost, is_started=True)
+    if rejection is None:
+        charge_debt(queue, session, cost.jobs, cost.body_bytes + cost.other_bytes)
+    return rejection
+
+
+def charge_debt(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> None:
+    """Charge a result to a quota even if that is used up, which delays the user's next puts."""
+    if size_bytes and (payer := find_payer(queue, session)) is not None:
+        quotas.charge(payer, jobs, size_bytes, queue.now_ms)
 
 
 def _check_space(queue: Queue, cost: Cost, is_started: bool, is_trial: bool) -> Rejection | None:

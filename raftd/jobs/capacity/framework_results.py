@@ -3,59 +3,71 @@
 To a client, a value is a unique job that stays delayed until it expires. It is stored without the
 activity, policy record and timers of such a job, which halves its size. The tube's index of delayed
 jobs is ordered by the time of expiry.
+
+A set of values (`containers/result_sets.py`) belongs to a *store*: the tube `results;NAME` and the
+tubes `results;NAME;…`. When the set is dropped, another value in the store says so. While that
+*mark* exists, new members are discarded.
 """
 
 from __future__ import annotations
 
+from functools import lru_cache
 from hashlib import blake2b
+from typing import cast
 
 from raftd.jobs import placement, reservations
-from raftd.jobs.model.job import NO_ACTIVITY, Job, JobState, SessionKey, Value, share_number
+from raftd.jobs.containers.result_sets import ResultSet, SetKey
+from raftd.jobs.model.job import (
+    NO_ACTIVITY,
+    Job,
+    JobState,
+    Keeping,
+    SessionKey,
+    Value,
+    share_number,
+)
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import removal
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.schema.levels import DEPARTURES_LEVEL
-from raftd.schema.operations import Put
+from raftd.schema.operations import NewJob
 from raftd.schema.policy import NO_POLICY
-from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, VALUE_DELAY_S, is_needed_by_chord
+from raftd.schema.tube_purposes import VALUE_DELAY_S, find_store, to_mark_key
 
-_DELAY_MS = VALUE_DELAY_S * 1_000
 #: The lifetime of a value without a time to live. Values therefore sort before unconverted jobs.
-_MAX_LIFETIME_MS = _DELAY_MS // 2
-
-
-def is_value(put: Put) -> bool:
-    """Return whether a put with a unique key stores a value."""
-    return put.tube.startswith(RESULT_TUBE_PREFIX) and put.jobs[0].delay_ms >= _DELAY_MS
-
-
-def is_pinned(put: Put, key: str) -> bool:
-    if put.is_pinned is not None:
-        return put.is_pinned
-    return is_needed_by_chord(put.tube, key, len(put.jobs[0].body))
+MAX_LIFETIME_MS = VALUE_DELAY_S * 1_000 // 2
 
 
 def find(queue: Queue, tube: str, key: str, now_ms: int) -> Value | None:
-    """Return a value unless it has expired."""
+    """Return a value unless it has expired, or its set has been dropped."""
     value = queue.values.find(tube, key.encode())
-    return value if value is not None and now_ms < value.expires_ms else None
+    return value if value is not None and value.is_readable(now_ms) else None
 
 
-def store(queue: Queue, session: SessionKey, put: Put, key: bytes, owner: str | None) -> int:
-    """Store a value in place of any value with its key, and return its id.
+def store(
+    queue: Queue,
+    session: SessionKey | None,
+    name: str,
+    key: bytes,
+    new: NewJob,
+    ttl_ms: int,
+    keeping: Keeping,
+) -> int:
+    """Store a value in the tube `name`, in place of any value with its key, and return its id.
 
     An evictable value takes a new id, which records its age. A pinned value keeps its id, so that a
-    search finds each member of a chord once.
+    search finds each member of a set once.
     """
-    tube, old = queue.tube(put.tube), queue.values.find(put.tube, key)
+    tube, old = queue.tube(name), queue.values.find(name, key)
+    is_pinned = keeping.owner is None or keeping.set_name != ""
     if old is not None:
         reservations.dequeue(queue, old)
         departure = Departure.REPLACED
-        if owner is not None and queue.level >= DEPARTURES_LEVEL:
+        if not is_pinned and queue.level >= DEPARTURES_LEVEL:
             departure = Departure.VALUE_OVERWRITTEN
-        placement.remove(queue, old, departure, old.owner or "")
-    if old is not None and owner is None:
+        placement.remove(queue, old, departure, old.keeper.owner or "")
+    if old is not None and is_pinned:
         id, created_ms = old.id, old.created_ms
     else:
         id = queue.last_id = queue.last_id + 1
@@ -65,27 +77,37 @@ def store(queue: Queue, session: SessionKey, put: Put, key: bytes, owner: str | 
     if old is None:
         queue.total_jobs += 1
         tube.total_jobs += 1
-    lifetimes_ms = (put.ttl_ms, (tube.policy or NO_POLICY).ttl_ms, _MAX_LIFETIME_MS)
-    job = placement.to_job(id, tube, put.jobs[0], put.jobs[0].body, created_ms)
-    value = _to_value(job, queue.now_ms + min(filter(None, lifetimes_ms)), key, owner)
+    lifetimes_ms = (ttl_ms, (tube.policy or NO_POLICY).ttl_ms, MAX_LIFETIME_MS)
+    job = placement.to_job(id, tube, new, new.body, created_ms)
+    value = _to_value(queue, job, queue.now_ms + min(filter(None, lifetimes_ms)), key, keeping)
     placement.add(queue, value)
     _enqueue(queue, value)
     queue.on_job_event(JobEventKind.PUT if old is None else JobEventKind.REPLACED, value, session)
     return id
 
 
-def convert(queue: Queue, job: Job, expires_ms: int, key: bytes, owner: str | None) -> None:
+def convert(queue: Queue, job: Job, expires_ms: int, key: bytes, keeping: Keeping) -> None:
     """Replace a delayed job with a value that has the same id and body."""
-    value = _to_value(job, expires_ms, key, owner)
+    value = _to_value(queue, job, expires_ms, key, keeping)
     reservations.dequeue(queue, job)
     placement.exchange(queue, job, value)
     _enqueue(queue, value)
 
 
-def _to_value(job: Job, expires_ms: int, key: bytes, owner: str | None) -> Value:
+def _to_value(queue: Queue, job: Job, expires_ms: int, key: bytes, keeping: Keeping) -> Value:
     pri, ttr_ms = share_number(job.pri), share_number(job.ttr_ms)
     fields = (pri, job.id, job.tube, ttr_ms, job.body, job.created_ms, NO_ACTIVITY)
-    return Value(*fields, JobState.DELAYED, expires_ms, key=key, owner=owner)
+    keeper: Keeping | ResultSet = _share(keeping)
+    if keeping.set_name:
+        set_key = find_store(job.tube.name), keeping.set_name
+        keeper = queue.sets.open(set_key, keeping.owner or "")
+    return Value(*fields, JobState.DELAYED, expires_ms, key=key, keeper=keeper)
+
+
+@lru_cache(256)
+def _share(keeping: Keeping) -> Keeping:
+    """Return a recently used, equal object."""
+    return keeping
 
 
 def _enqueue(queue: Queue, value: Value) -> None:
@@ -101,9 +123,11 @@ def expire(queue: Queue, value: Job) -> None:
 
 
 def evict(queue: Queue, value: Value) -> None:
-    """Remove a value early, and record that, so that its readers need not wait for it."""
+    """Remove a value early. If it is final, record that, so that its readers need not wait."""
     name = value.tube.name
-    queue.tracking.endings.add(_to_ending_id(name, value.key), name, "evicted", value.owner or "")
+    if value.keeping.is_final:
+        id = _to_ending_id(name, value.key)
+        queue.tracking.endings.add(id, name, "evicted", value.keeper.owner or "")
     _discard(queue, value, Departure.VALUE_EVICTED)
 
 
@@ -123,25 +147,18 @@ def _discard(queue: Queue, value: Job, departure: Departure) -> None:
     queue.drop_if_unused(value.tube)
 
 
-# -- values from before feature level 9 ---------------------------------------------------------
+# -- dropped sets -------------------------------------------------------------------------------
 
 
-def start_conversion(queue: Queue) -> None:
-    names = (name for name in queue.tubes if name.startswith(RESULT_TUBE_PREFIX))
-    queue.values.unconverted = sorted(names)
+def store_mark(queue: Queue, dropped: ResultSet, resource: str) -> None:
+    """Store the `resource` that a set has lacked, until its newest member would have expired."""
+    (tube, name), newest = dropped.key, cast(Value, queue.jobs[dropped.ids.max() or 0])
+    mark = NewJob(newest.pri, 0, newest.ttr_ms, resource.encode())
+    ttl_ms, keeping = max(1, newest.expires_ms - queue.now_ms), Keeping(dropped.owner, "", False)
+    store(queue, None, tube, to_mark_key(name).encode(), mark, ttl_ms, keeping)
 
 
-def convert_next(queue: Queue) -> None:
-    """Convert the last delayed job of an unconverted tube, or finish that tube."""
-    name = queue.values.unconverted[-1]
-    last = queue.tubes[name].delayed.max() if name in queue.tubes else None
-    if last is not None:
-        job = queue.jobs[last[1]]
-        record = queue.policy_record(job)
-        key = record.unique.encode()
-        is_convertible = job.activity.delay_ms >= _DELAY_MS and not job.is_waiting
-        if key and is_convertible and queue.values.find(name, key) is None:
-            owner = None if is_needed_by_chord(name, record.unique, len(job.body)) else ""
-            convert(queue, job, record.expires_ms or queue.now_ms + _MAX_LIFETIME_MS, key, owner)
-            return
-    queue.values.unconverted.pop()
+def is_dropped(queue: Queue, key: SetKey) -> bool:
+    """Return whether a set of values accepts no further members."""
+    mark = find(queue, key[0], to_mark_key(key[1]), queue.now_ms)
+    return mark is not None or key in queue.sets.dropped

@@ -1,57 +1,83 @@
-"""The owner, size and age of the data that is kept for convenience.
+"""The owner, size and age of *kept data*, which the cluster evicts when it needs the space.
 
-The tables of idempotency keys, results and values report their items here. An owner is a user
-(`Access.identity`), or "" if there was none.
+The tables of idempotency keys, errors, results and values report their items here. Each item counts
+toward one budget (`budgets.py`). An owner is a user (`Access.identity`), or "" if there was none.
+
+Each size has two parts: `size_bytes` is the memory, and `large_bytes` is the size of the bodies
+that are only on disk. The space on disk is at most their sum.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Any, Literal
 
 from raftd.jobs.containers.sorted_pages import SortedPages
 
-Kind = Literal["key", "result", "value"]
-KINDS: tuple[Kind, ...] = ("key", "result", "value")
+Kind = Literal["key", "result", "value", "set", "traceback", "error"]
+KINDS: tuple[Kind, ...] = ("key", "result", "value", "set", "traceback", "error")
 
 
 class Holding:
-    """The evictable data of one owner. `disk_bytes` is the size of its large bodies."""
+    """The data of one owner in one budget."""
 
-    __slots__ = ("disk_bytes", "items", "size_bytes")
+    __slots__ = ("items", "large_bytes", "size_bytes")
 
     def __init__(self) -> None:
-        self.size_bytes = self.disk_bytes = 0
-        #: Oldest first: keys as (time, key), results as (time, job id), and values by their id.
-        self.items: dict[Kind, SortedPages[Any]] = {kind: SortedPages() for kind in KINDS}
+        self.size_bytes = self.large_bytes = 0
+        #: Oldest first: keys as (time, key), results as (time, job id), and values, tracebacks and
+        #: errors by their job's id. Sets are ordered by size (`result_sets.py`).
+        self.items: defaultdict[str, SortedPages[Any]] = defaultdict(SortedPages)
 
 
-class Kept:
-    """The evictable data of all owners."""
+class Pool:
+    """The data of all owners in one budget."""
+
+    __slots__ = ("holdings", "large_bytes", "size_bytes")
 
     def __init__(self) -> None:
         self.holdings: dict[str, Holding] = {}
-        self.size_bytes = self.disk_bytes = 0
+        self.size_bytes = self.large_bytes = 0
+
+
+class Kept:
+    """All kept data. The totals include dropped sets, which are in no pool."""
+
+    def __init__(self) -> None:
+        self.keys, self.sets, self.errors, self.results = Pool(), Pool(), Pool(), Pool()
+        self.size_bytes = self.large_bytes = 0
         #: Number of items that were evicted before they expired, since the cluster was created.
         self.evicted: dict[Kind, int] = dict.fromkeys(KINDS, 0)
 
-    def add(self, owner: str, kind: Kind, item: Any, size_bytes: int, disk_bytes: int = 0) -> None:
-        holding = self.holdings.get(owner)
+    @property
+    def pools(self) -> tuple[Pool, ...]:
+        """The pools, in the order in which they receive space."""
+        return self.keys, self.sets, self.errors, self.results
+
+    def add(
+        self, pool: Pool, owner: str, index: str, item: Any, size_bytes: int, large_bytes: int = 0
+    ) -> None:
+        """Add `item` to the owner's `index`, which is usually named after the item's kind."""
+        holding = pool.holdings.get(owner)
         if holding is None:
-            holding = self.holdings[owner] = Holding()
-        holding.items[kind].add(item)
-        self._count(holding, size_bytes, disk_bytes)
+            holding = pool.holdings[owner] = Holding()
+        holding.items[index].add(item)
+        self._count(pool, holding, size_bytes, large_bytes)
 
     def remove(
-        self, owner: str, kind: Kind, item: Any, size_bytes: int, disk_bytes: int = 0
+        self, pool: Pool, owner: str, index: str, item: Any, size_bytes: int, large_bytes: int = 0
     ) -> None:
-        holding = self.holdings[owner]
-        holding.items[kind].remove(item)
-        self._count(holding, -size_bytes, -disk_bytes)
+        holding = pool.holdings[owner]
+        holding.items[index].remove(item)
+        self._count(pool, holding, -size_bytes, -large_bytes)
         if not holding.size_bytes:
-            del self.holdings[owner]
+            del pool.holdings[owner]
 
-    def _count(self, holding: Holding, size_bytes: int, disk_bytes: int) -> None:
+    def _count(self, pool: Pool, holding: Holding, size_bytes: int, large_bytes: int) -> None:
         holding.size_bytes += size_bytes
-        holding.disk_bytes += disk_bytes
+        pool.size_bytes += size_bytes
         self.size_bytes += size_bytes
-        self.disk_bytes += disk_bytes
+        if large_bytes:
+            holding.large_bytes += large_bytes
+            pool.large_bytes += large_bytes
+            self.large_bytes += large_bytes

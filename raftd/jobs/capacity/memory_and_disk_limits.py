@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.capacity.allowances import DIAGNOSIS_DIVISOR, OUTCOMES_DIVISOR, SUFFICIENT_PERCENT
+from raftd.jobs.capacity.allowances import MIN_SHARE, OUTCOMES_DIVISOR, SUFFICIENT_PERCENT, share_of
+from raftd.jobs.capacity.budgets import weigh
 from raftd.jobs.state import Queue
-from raftd.schema.commands import DiskSpace, LowMemory, MemoryLimit
+from raftd.schema.commands import DiskLimit, DiskSpace, LowMemory, MemoryLimit
+from raftd.schema.levels import BUDGETS_LEVEL
 
 
 def set_memory_limit(queue: Queue, limit: MemoryLimit) -> None:
@@ -25,30 +27,45 @@ def _restart_memory_allowance(queue: Queue) -> None:
     queue.low_memory = LowMemory(False)
 
 
+def _restart_disk_allowance(queue: Queue, allowance_bytes: int) -> None:
+    space = queue.space
+    space.disk_base_bytes = queue.usage.disk_bytes if allowance_bytes else 0
+    if queue.level >= BUDGETS_LEVEL:
+        space.set_base_bytes = weigh(queue.kept.sets, "disk") if allowance_bytes else 0
+
+
 def restart_allowances(queue: Queue) -> None:
     """Replace all values that depend on an earlier size of the queue."""
     space = queue.space
-    space.disk_base_bytes = queue.usage.disk_bytes if space.disk_allowance_bytes else 0
+    _restart_disk_allowance(queue, space.disk_allowance_bytes)
     space.is_exhausted = False
     if space.limit_bytes:
         _restart_memory_allowance(queue)
 
 
 def size_outcomes(queue: Queue) -> None:
-    queue.tracking.endings.resize(queue.space.limit_bytes // OUTCOMES_DIVISOR // sizes.OUTCOME)
+    space = queue.space
+    limit_bytes = min(space.limit_bytes, space.disk_limit_bytes or space.limit_bytes)
+    queue.tracking.endings.resize(limit_bytes // OUTCOMES_DIVISOR // sizes.OUTCOME)
+
+
+def set_disk_limit(queue: Queue, limit: DiskLimit) -> None:
+    queue.space.disk_limit_bytes = limit.size_bytes
+    queue.space.disk_minimum_bytes = limit.minimum_bytes
+    size_outcomes(queue)
 
 
 def set_disk_space(queue: Queue, disk: DiskSpace) -> None:
     space = queue.space
     if not (queue.is_disk_space_low and space.disk_allowance_bytes):
-        space.disk_base_bytes = queue.usage.disk_bytes if disk.allowance_bytes else 0
+        _restart_disk_allowance(queue, disk.allowance_bytes)
     space.disk_allowance_bytes = disk.allowance_bytes
     queue.is_disk_space_low = disk.is_scarce
 
 
 def restrict_growth(queue: Queue, limit_bytes: int) -> LowMemory:
     """Return the restrictions for a queue that has just reached `limit_bytes`."""
-    allowance_bytes = limit_bytes // DIAGNOSIS_DIVISOR
+    allowance_bytes = share_of(limit_bytes, MIN_SHARE)
     max_tubes = len(queue.tubes) + allowance_bytes // (sizes.TUBE + sizes.POLICY)
     return LowMemory(True, max_tubes, queue.clients.errors.size_bytes + allowance_bytes)
 
@@ -67,11 +84,11 @@ def update(queue: Queue) -> None:
         space.memory_base_bytes = space.limit_bytes
 
 
-def is_allowance_half_used(queue: Queue) -> bool:
+def is_allowance_half_used(queue: Queue, memory_bytes: int) -> bool:
+    """Return whether started work uses half of its `memory_bytes`, or of its allowance on disk."""
     space, usage = queue.space, queue.usage
     return (
-        space.limit_bytes > 0
-        and 2 * usage.stored_bytes > space.memory_base_bytes + space.max_stored_bytes
+        space.limit_bytes > 0 and 2 * (usage.stored_bytes - space.memory_base_bytes) > memory_bytes
     ) or (
         queue.is_disk_space_low
         and 2 * usage.disk_bytes > space.disk_base_bytes + space.max_disk_bytes

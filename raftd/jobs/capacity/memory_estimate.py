@@ -10,15 +10,15 @@ count toward the limit.
 from __future__ import annotations
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.capacity.allowances import Usage
+from raftd.jobs.capacity.allowances import COUNTED_SETS_SHARE, Usage, share_of
 from raftd.jobs.state import Queue
-from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
 
 
 def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     """Set and return `usage`, by default the queue's own. All nodes compute the same values."""
     bodies, policies, clients, counts = queue.bodies, queue.policies, queue.clients, queue.counts
-    large_bytes = bodies.stored_bytes + bodies.resident_bytes
+    kept, large_bytes = queue.kept, bodies.stored_bytes + bodies.resident_bytes
     stored_bytes = (
         queue.jobs.count * sizes.JOB
         + (bodies.total_bytes - large_bytes)
@@ -37,18 +37,18 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         values = queue.values
         count = values.expiring.count
         stored_bytes += count * (sizes.VALUE - sizes.JOB) + values.key_bytes
-        stored_bytes -= values.evictable_bytes
+        stored_bytes -= values.kept_bytes + len(queue.sets.tubes) * sizes.TUBE
         other_bytes += (counts.delayed - count) * sizes.TIMER
-    if queue.level >= VERSION_0_4_LEVEL:
+    if queue.level >= ADMISSION_LEVEL:
         other_bytes += (counts.delayed - queue.values.expiring.count) * sizes.DELAYED
         other_bytes += queue.activities * sizes.ACTIVITY_MARGIN + counts.buried * sizes.BURIED
         other_bytes += len(queue.tracking.cancelled) * sizes.CANCELLED
         other_bytes += min(len(queue.tubes), queue.workflows.group_count) * sizes.TUBE_GROUPS_MARGIN
     side_tables, workflows = queue.side_tables.totals, queue.workflows
     if side_tables.size_bytes:
-        other_bytes += side_tables.size_bytes - side_tables.put_bytes
+        other_bytes += side_tables.size_bytes - side_tables.put_bytes - kept.errors.size_bytes
         stored_bytes += side_tables.put_bytes + workflows.child_count * sizes.CHILD
-        if queue.space.swept_id is None:  # see `key_sweep.py`
+        if queue.space.swept_id is None:  # see `upgrade_sweep.py`
             stored_bytes += len(policies.unique) * sizes.UNIQUE_KEY + policies.unique_key_bytes
     if workflows.group_count:
         stored_bytes += (
@@ -57,7 +57,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
             + min(len(queue.tubes), workflows.group_count) * sizes.TUBE_GROUPS
         )
     if policies.last_version:
-        stored_bytes += len(policies.tubes) * sizes.POLICY + policies.finished.pinned_bytes
+        stored_bytes += len(policies.tubes) * sizes.POLICY
     if queue.schedules.by_name:
         stored_bytes += len(queue.schedules.by_name) * sizes.SCHEDULE + queue.schedules.body_bytes
     if queue.access.is_enabled:
@@ -65,14 +65,21 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         other_bytes += len(access.users) * sizes.USER
         other_bytes += access.grants_and_tokens * sizes.GRANT_OR_TOKEN
     usage = usage or queue.usage
-    usage.queue_bytes, usage.stored_bytes = stored_bytes + other_bytes, stored_bytes
-    usage.disk_bytes = stored_bytes + large_bytes - queue.kept.disk_bytes
+    usage.queue_bytes = usage.job_bytes = stored_bytes + other_bytes
+    if kept.sets.size_bytes and queue.level >= BUDGETS_LEVEL:
+        max_bytes = share_of(queue.space.limit_bytes, COUNTED_SETS_SHARE)
+        usage.queue_bytes += min(kept.sets.size_bytes, max_bytes)
+    elif kept.sets.size_bytes:
+        usage.queue_bytes += policies.finished.pinned_bytes
+        stored_bytes += policies.finished.pinned_bytes
+    usage.stored_bytes = stored_bytes
+    usage.disk_bytes = stored_bytes + large_bytes - kept.large_bytes
     return usage
 
 
 def estimate_shared_bytes(queue: Queue) -> int:
     """Return the memory that the queue and the kept data use on every node."""
-    return measure(queue, Usage()).queue_bytes + queue.kept.size_bytes
+    return measure(queue, Usage()).job_bytes + queue.kept.size_bytes
 
 
 def estimate_bytes(queue: Queue) -> int:

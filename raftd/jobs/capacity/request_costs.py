@@ -9,12 +9,14 @@ from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.text_size import text_bytes
-from raftd.jobs.containers.value_table import value_bytes
 from raftd.jobs.model.job import Job, Value
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import parents_and_replacements
 from raftd.limits import MIN_STORED_BODY_BYTES
+from raftd.schema import replies as r
 from raftd.schema.operations import Put
+
+Rejection = r.JobTooBig | r.OutOfMemory | r.OverQuota | r.TubeFull
 
 _BODY = attrgetter("body")
 
@@ -22,8 +24,8 @@ _BODY = attrgetter("body")
 class Cost(Struct, gc=False):
     """The cost of a request.
 
-    A quota counts `jobs`, their `body_bytes`, and the `other_bytes` of headers, names, keys and
-    results. `memory_bytes` excludes kept data, and `disk_bytes` is the size of the large bodies.
+    A quota counts `jobs`, their `body_bytes`, and the `other_bytes` of headers, names and keys.
+    `memory_bytes` excludes kept data, and `disk_bytes` is the size of the large bodies.
     `growth` has the jobs and the bytes that each tube gains, for its policy. `may_overfill` is
     `Put.may_overfill`.
     """
@@ -107,31 +109,12 @@ class Cost(Struct, gc=False):
             self.memory_bytes += sizes.GROUP + text_bytes(group)
             self.memory_bytes += sizes.TUBE_GROUPS + sizes.TUBE_GROUPS_MARGIN
 
-    def store_as_value(
-        self, queue: Queue, put: Put, key: bytes, is_pinned: bool, old: Value | None
-    ) -> None:
-        """Adjust the cost of `put`, which stores a value in place of `old`.
-
-        A new tube counts as part of the queue, even if its value can be evicted.
-        """
-        size_bytes = self.body_bytes
-        self.memory_bytes, self.disk_bytes = sizes.TUBE * (put.tube not in queue.tubes), 0
-        if is_pinned:
-            self.memory_bytes += value_bytes(key, size_bytes)
-            self.disk_bytes = size_bytes
-            if old is not None and old.owner is None:
-                self.memory_bytes -= value_bytes(key, len(old.body))
-                self.disk_bytes -= len(old.body)
+    def store_as_value(self, tube: str, old: Value | None) -> None:
+        """Adjust the cost of a put that stores a value in place of `old`. A value is kept data."""
+        self.memory_bytes = self.disk_bytes = 0
         if old is not None:
-            growth_bytes = size_bytes - len(old.body)
-            self.growth = {put.tube: (0, growth_bytes)} if growth_bytes > 0 else {}
-
-    def add_result(self, queue: Queue, job: Job, result: bytes) -> None:
-        """Add the result of `job`, if its tube retains it."""
-        if job.tube.policy is not None and job.tube.policy.retain_ms:
-            self.other_bytes += len(result)
-            if parents_and_replacements.find_result_reader(queue, job):
-                self.memory_bytes += sizes.PINNED_RESULT + len(result)
+            growth_bytes = self.body_bytes - len(old.body)
+            self.growth = {tube: (0, growth_bytes)} if growth_bytes > 0 else {}
 
     def remove_job(self, queue: Queue, job: Job) -> None:
         """Subtract the space that the removal of `job` certainly frees. A quota regains nothing."""

@@ -66,13 +66,18 @@ class IdempotencyKeys:
         self.used[key] = used
         owner, size_bytes = _describe(key, used)
         self.bytes += size_bytes
-        self._kept.add(owner, "key", (used.time_ms, key), size_bytes)
+        self._kept.add(self._kept.keys, owner, "key", (used.time_ms, key), size_bytes)
 
     def forget(self, key: str) -> None:
         used = self.used.pop(key)
         owner, size_bytes = _describe(key, used)
         self.bytes -= size_bytes
-        self._kept.remove(owner, "key", (used.time_ms, key), size_bytes)
+        self._kept.remove(self._kept.keys, owner, "key", (used.time_ms, key), size_bytes)
+
+    @property
+    def next_expiry_ms(self) -> int | None:
+        """The log time at which the oldest key expires, or None."""
+        return next(iter(self.used.values())).time_ms + KEY_WINDOW_MS if self.used else None
 
     def remove_expired(self, now_ms: int) -> bool:
         """Remove the oldest key if it has expired. Return whether it has."""

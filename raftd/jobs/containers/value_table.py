@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.kept_data import Kept
+from raftd.jobs.containers.result_sets import ResultSets
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.model.job import Value
+from raftd.jobs.model.job import Keeping, Value
 from raftd.jobs.model.tube import JobIndex
 from raftd.limits import MIN_STORED_BODY_BYTES
 
@@ -18,14 +19,15 @@ def value_bytes(key: bytes, body_bytes: int) -> int:
 class Values:
     """All values, by tube and key."""
 
-    def __init__(self, kept: Kept) -> None:
+    def __init__(self, kept: Kept, sets: ResultSets) -> None:
         self._kept = kept
+        self._sets = sets
         self.by_tube: dict[str, dict[bytes, Value]] = {}
         #: (expires_ms, id). The tuples are shared with `Tube.delayed`.
         self.expiring: JobIndex = SortedPages()
         self.key_bytes = 0
-        #: Memory of the values that are not pinned.
-        self.evictable_bytes = 0
+        #: Memory of the values that are kept data. Since feature level 10, all values are.
+        self.kept_bytes = 0
         #: The tubes that may have values from before feature level 9, which are ordinary jobs.
         self.unconverted: list[str] = []
 
@@ -37,10 +39,14 @@ class Values:
         self.by_tube.setdefault(value.tube.name, {})[value.key] = value
         self.expiring.add(expiry)
         self.key_bytes += len(value.key)
-        if value.owner is not None:
-            size_bytes, disk_bytes = _measure(value)
-            self.evictable_bytes += size_bytes
-            self._kept.add(value.owner, "value", value.id, size_bytes, disk_bytes)
+        keeper, size = value.keeper, _measure(value)
+        if keeper.owner is None:
+            return
+        self.kept_bytes += size[0]
+        if isinstance(keeper, Keeping):
+            self._kept.add(self._kept.results, keeper.owner, "value", value.id, *size)
+        else:
+            self._sets.add(keeper, value.id, *size, value.tube.name)
 
     def remove(self, value: Value) -> None:
         values = self.by_tube[value.tube.name]
@@ -49,10 +55,14 @@ class Values:
             del self.by_tube[value.tube.name]
         self.expiring.remove((value.expires_ms, value.id))
         self.key_bytes -= len(value.key)
-        if value.owner is not None:
-            size_bytes, disk_bytes = _measure(value)
-            self.evictable_bytes -= size_bytes
-            self._kept.remove(value.owner, "value", value.id, size_bytes, disk_bytes)
+        keeper, size = value.keeper, _measure(value)
+        if keeper.owner is None:
+            return
+        self.kept_bytes -= size[0]
+        if isinstance(keeper, Keeping):
+            self._kept.remove(self._kept.results, keeper.owner, "value", value.id, *size)
+        else:
+            self._sets.remove(keeper, value.id, *size, value.tube.name)
 
 
 def _measure(value: Value) -> tuple[int, int]:

@@ -8,7 +8,6 @@ from raftd.jobs import placement, reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.capacity import admission
-from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.handlers import cancel_and_progress, parent_closing
 from raftd.jobs.model.job import Job, JobState
@@ -22,28 +21,12 @@ from raftd.jobs.workflows import parents_and_replacements
 from raftd.limits import MAX_KICKED_JOBS
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BACKOFF_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import BACKOFF_LEVEL, BUDGETS_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.users import Right
 
 _DELETED, _COMPLETED = JobEventKind.DELETED, Departure.COMPLETED  # avoids slow enum lookups
 
 # -- reserved jobs ------------------------------------------------------------------------------
-
-
-def admit_results(
-    queue: Queue, session: AnySession, delete: o.Delete
-) -> admission.Rejection | None:
-    """Admit the results of a delete. After a rejection, all its jobs stay reserved."""
-    if not delete.result or queue.level < VERSION_0_4_LEVEL:
-        return None
-    cost = Cost()
-    found = (permissions.find_reserved_job(queue, session, *held) for held in delete.jobs)
-    for job in {job.id: job for job in found if isinstance(job, Job)}.values():
-        cost.add_result(queue, job, delete.result)
-        cost.remove_job(queue, job)
-    if not cost.other_bytes:
-        return None
-    return admission.admit(queue, admission.find_payer(queue, session), cost, is_started=True)
 
 
 def delete(
@@ -65,6 +48,8 @@ def delete(
         if job.tube.policy is not None and job.tube.policy.retain_ms:
             parent = parents_and_replacements.find_result_reader(queue, job)
             records.retain_result(queue, job, result, owner, parent)
+            if queue.level >= BUDGETS_LEVEL:
+                admission.charge_debt(queue, session, 0, len(result))
             is_retained = is_current and result != b""
         if reports and is_current and id in reports:
             queue.observer.attempt_reported(job.tube.name, id, reports[id], is_delete=True)

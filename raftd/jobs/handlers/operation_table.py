@@ -25,6 +25,7 @@ from raftd.jobs.auth.permissions import (
     require_use,
     require_user,
 )
+from raftd.jobs.capacity import admission, old_levels
 from raftd.jobs.handlers import job_operations as jobs
 from raftd.jobs.handlers import put_runs, puts, replay, schedules, successors
 from raftd.jobs.handlers import tube_operations as tubes
@@ -34,6 +35,7 @@ from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.schema.levels import BUDGETS_LEVEL
 from raftd.schema.users import Right
 
 #: Applies a command or operation. The reply is None if the session waits for a job.
@@ -96,8 +98,11 @@ _delete_each = _for_each_job(jobs.delete)
 
 
 def _delete(queue: Queue, session: AnySession, delete: o.Delete) -> r.Reply | None:
-    rejection = delete.result and jobs.admit_results(queue, session, delete)
-    return rejection or _delete_each(queue, session, delete)
+    if delete.result and queue.level < BUDGETS_LEVEL:
+        payer = admission.find_payer(queue, session)
+        if rejection := old_levels.admit_results(queue, session, payer, delete):
+            return rejection
+    return _delete_each(queue, session, delete)
 
 
 def _get_operation(

@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import groupby
 from operator import attrgetter
 
-from raftd.jobs import placement
+from raftd.jobs import placement, released_clients
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.capacity import admission, framework_results, request_costs
+from raftd.jobs.capacity import admission, old_levels, request_costs
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.handlers import parent_closing, unique_puts
@@ -62,15 +62,13 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
     queue.charge_to_batch(count * queue.costs.job)
     if put.unique is not None:
         if queue.level < VERSION_0_4_LEVEL and (
-            rejection := unique_puts.check_old_put(queue, session, cost)
+            rejection := old_levels.check_unique_put(
+                queue, admission.find_payer(queue, session), cost
+            )
         ):
             return rejection
         existing = unique_keys.find_unique_job(queue, put.tube, put.unique.key)
-        if (
-            existing is None
-            and queue.level >= VERSION_0_4_LEVEL
-            and framework_results.is_value(put)
-        ):
+        if existing is None and queue.level >= VERSION_0_4_LEVEL and released_clients.is_value(put):
             return unique_puts.put_value(queue, session, put, put.unique, cost)
         if put.unique.replaces:
             return unique_puts.put_replacing(queue, session, put, put.unique, existing, cost)

@@ -16,12 +16,12 @@ from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import overflow_and_dead_letters, records, unique_keys
+from raftd.jobs.released_clients import is_chord_tube
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r
 from raftd.schema.levels import DEPARTURES_LEVEL, REPLAYS_LEVEL, UNIQUE_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.operations import Clear, Replay, Selection
-from raftd.schema.tube_purposes import is_chord_tube
 
 
 def is_selected(queue: Queue, selection: Selection, job: Job) -> bool:

@@ -13,7 +13,7 @@ from raftd.jobs import placement
 from raftd.jobs.auth import audit, permissions, quotas
 from raftd.jobs.auth.users import User
 from raftd.jobs.capacity import admission, request_costs, sizes
-from raftd.jobs.capacity.request_costs import Cost
+from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.containers.schedule_table import Schedule, plan_bytes
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.session import AnySession
@@ -123,7 +123,7 @@ def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) ->
 
 def _admit_plan(
     queue: Queue, session: AnySession, plan: o.Plan, existing: Schedule | None
-) -> admission.Rejection | None:
+) -> Rejection | None:
     """Admit the growth of the table of schedules. A plan that does not grow always passes."""
     growth_bytes = plan_bytes(plan) + (-plan_bytes(existing.plan) if existing else sizes.SCHEDULE)
     if queue.level < VERSION_0_4_LEVEL:
@@ -169,7 +169,7 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
     return reply
 
 
-def _put(queue: Queue, schedule: Schedule, payer: User | None) -> admission.Rejection | None:
+def _put(queue: Queue, schedule: Schedule, payer: User | None) -> Rejection | None:
     """Put a schedule's job, or return its rejection."""
     plan = schedule.plan
     put = o.Put(plan.tube, [plan.job], headers=plan.headers, time_limit_ms=plan.time_limit_ms)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftd.jobs.auth import permissions
-from raftd.jobs.capacity import admission
+from raftd.jobs.capacity import admission, old_levels
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.handlers import job_operations, puts
 from raftd.jobs.model.job import Job
@@ -11,7 +11,7 @@ from raftd.jobs.model.session import AnySession
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.levels import BUDGETS_LEVEL, VERSION_0_4_LEVEL
 
 
 def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r.OperationReply:
@@ -25,7 +25,8 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
     cost = Cost()
     for put in step.puts:
         cost.add_put(queue, put, (put.tube,))
-    cost.add_result(queue, job, step.result)
+    if queue.level < BUDGETS_LEVEL:
+        old_levels.add_result(queue, cost, job, step.result)
     cost.remove_job(queue, job)
     if queue.level >= VERSION_0_4_LEVEL:
         is_started = all(put.is_follow_up is not False for put in step.puts)

@@ -19,12 +19,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import IntEnum
 from functools import lru_cache
+from typing import NamedTuple
 
 from msgspec import Struct
 
-from raftd.jobs.model.tube import (
-    Tube,
-)
+from raftd.jobs.containers.result_sets import ResultSet
+from raftd.jobs.model.tube import Tube
 
 URGENT_PRI = 1024
 #: (node id, session number)
@@ -159,14 +159,39 @@ class Job(Struct, gc=False, order=True):
         return self.state is JobState.DELAYED or self.state is JobState.RESERVED
 
 
+class Keeping(NamedTuple):
+    """How a value is kept.
+
+    `owner` is the user who stored it, or None if it was pinned below feature level 10. `set_name`
+    is "" unless it is a member of a set. Unless `is_final`, its readers expect a later value.
+    """
+
+    owner: str | None
+    set_name: str = ""
+    is_final: bool = True
+
+
 class Value(Job, gc=False):
     """A value that a framework has stored (`capacity/framework_results.py`).
 
-    `key` is its unique key in UTF-8. `owner` is the user who stored it, or None if it is pinned.
+    `key` is its unique key in UTF-8. `keeper` is its set, or else an object that many values share.
     """
 
     key: bytes = b""
-    owner: str | None = None
+    keeper: Keeping | ResultSet = Keeping(None)
+
+    @property
+    def keeping(self) -> Keeping:
+        """How the value is kept. The members of a set belong to the owner of the set."""
+        keeper = self.keeper
+        return (
+            keeper if isinstance(keeper, Keeping) else Keeping(keeper.owner, keeper.key[1], False)
+        )
+
+    def is_readable(self, now_ms: int) -> bool:
+        """Return whether the value has neither expired nor been dropped with its set."""
+        keeper = self.keeper
+        return now_ms < self.deadline_ms and (isinstance(keeper, Keeping) or not keeper.is_dropped)
 
     @property
     def expires_ms(self) -> int:

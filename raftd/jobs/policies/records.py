@@ -13,7 +13,12 @@ from raftd.jobs.policies.retained_results import (
 )
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import groups
-from raftd.schema.levels import DEPARTURES_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import (
+    BUDGETS_LEVEL,
+    DEPARTURES_LEVEL,
+    VERSION_0_3_LEVEL,
+    VERSION_0_4_LEVEL,
+)
 from raftd.schema.policy import NO_POLICY, DeadReason
 
 
@@ -91,11 +96,13 @@ def job_kicked(queue: Queue, job: Job) -> None:
 def retain_result(queue: Queue, job: Job, result: bytes, owner: str, parent: int) -> None:
     """Store a finished job's result for the tube's retention period, and pin it for `parent`."""
     now_ms, table = queue.now_ms, queue.policies.finished
+    if parent and queue.workflows.parents[parent].lacked:
+        parent = 0
     failures = failed_attempts(queue, job) - 1  # the last attempt succeeded
     until_ms = now_ms + (job.tube.policy or NO_POLICY).retain_ms
     finished = FinishedJob(job.tube.name, failures, now_ms, until_ms, result, owner, parent)
     if queue.level >= VERSION_0_4_LEVEL:
-        table.add(job.id, finished)
+        table.add(job.id, finished, owner if queue.level >= BUDGETS_LEVEL else "")
         return
     table.add(job.id, finished._replace(owner="", parent=0))
     is_old = queue.level < VERSION_0_3_LEVEL

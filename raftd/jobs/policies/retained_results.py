@@ -1,7 +1,8 @@
 """Results of finished jobs in tubes whose policy retains them (docs/jobs.md).
 
 A result expires at the time that the policy sets, unless it is evicted earlier
-(`capacity/kept_data_eviction.py`). The result of a child is pinned until its parent is removed.
+(`capacity/kept_data_eviction.py`). The results of a parent's children are a set
+(`containers/result_sets.py`) until the parent is removed.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import NamedTuple
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.kept_data import Kept
+from raftd.jobs.containers.result_sets import ResultSets
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.limits import MAX_OLD_RESULT_BYTES
 
@@ -50,14 +52,14 @@ OLD_FIELDS = 5
 class FinishedJobs:
     """Finished jobs in order of completion."""
 
-    def __init__(self, kept: Kept) -> None:
+    def __init__(self, kept: Kept, sets: ResultSets) -> None:
         self._kept = kept
+        self._sets = sets
         self.jobs: OrderedDict[int, FinishedJob] = OrderedDict()
         self.bytes = 0  # total size of the results
         #: (until_ms, id) of the results that are not pinned.
         self.expiring: SortedPages[tuple[int, int]] = SortedPages()
-        #: The ids of the pinned results by parent, and the memory that these results use.
-        self.pinned: dict[int, SortedPages[int]] = {}
+        #: The memory of the pinned results.
         self.pinned_bytes = 0
         #: The removed parents that still have pinned results.
         self.releasing: deque[int] = deque()
@@ -66,18 +68,21 @@ class FinishedJobs:
         job = self.jobs.get(id)
         return job if job is not None and (job.parent or now_ms < job.until_ms) else None
 
-    def add(self, id: int, job: FinishedJob) -> None:
-        """Append a job."""
+    def add(self, id: int, job: FinishedJob, set_owner: str = "") -> None:
+        """Append a job. `set_owner` applies if its result is the first of a set."""
         self.forget(id)  # the job may have been restored and finished again
         self.jobs[id] = job
         self.bytes += len(job.result)
         if job.parent:
-            self.pinned.setdefault(job.parent, SortedPages()).add(id)
-            self.pinned_bytes += sizes.PINNED_RESULT + len(job.result)
+            size_bytes = sizes.PINNED_RESULT + len(job.result)
+            self._sets.add(self._sets.open(("", job.parent), set_owner), id, size_bytes)
+            self.pinned_bytes += size_bytes
         else:
             self.expiring.add((job.until_ms, id))
             size_bytes = sizes.RESULT + len(job.result)
-            self._kept.add(job.owner, "result", (job.finished_ms, id), size_bytes)
+            self._kept.add(
+                self._kept.results, job.owner, "result", (job.finished_ms, id), size_bytes
+            )
 
     def forget(self, id: int) -> None:
         job = self.jobs.pop(id, None)
@@ -85,14 +90,15 @@ class FinishedJobs:
             return
         self.bytes -= len(job.result)
         if job.parent:
-            self.pinned[job.parent].remove(id)
-            self.pinned_bytes -= sizes.PINNED_RESULT + len(job.result)
-            if not self.pinned[job.parent]:
-                del self.pinned[job.parent]
+            size_bytes = sizes.PINNED_RESULT + len(job.result)
+            self._sets.remove(self._sets.by_key["", job.parent], id, size_bytes)
+            self.pinned_bytes -= size_bytes
         else:
             self.expiring.remove((job.until_ms, id))
             size_bytes = sizes.RESULT + len(job.result)
-            self._kept.remove(job.owner, "result", (job.finished_ms, id), size_bytes)
+            self._kept.remove(
+                self._kept.results, job.owner, "result", (job.finished_ms, id), size_bytes
+            )
 
     def remove_expired(self, now_ms: int) -> bool:
         """Remove the result that expired first. Return whether one has expired."""
@@ -103,15 +109,16 @@ class FinishedJobs:
         return True
 
     def parent_removed(self, id: int) -> None:
-        if id in self.pinned:
+        if ("", id) in self._sets.by_key:
             self.releasing.append(id)
 
     def release_next(self) -> None:
         """Turn one pinned result of a removed parent into an ordinary result."""
-        ids = self.pinned.get(self.releasing[0])
-        if ids is None or (id := ids.min()) is None:
+        pinned = self._sets.by_key.get(("", self.releasing[0]))
+        if pinned is None:
             self.releasing.popleft()
         else:
+            id = pinned.ids.at(0)
             self.add(id, self.jobs[id]._replace(parent=0))
 
     # -- below feature level 9 ----------------------------------------------------------------

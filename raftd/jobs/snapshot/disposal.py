@@ -18,9 +18,10 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
     yield from queue.timers.clear_in_steps()
     yield from queue.values.expiring.clear_in_steps()
     yield from queue.policies.finished.expiring.clear_in_steps()
-    for holding in queue.kept.holdings.values():
-        for items in holding.items.values():
-            yield from items.clear_in_steps()
+    for pool in queue.kept.pools:
+        for holding in pool.holdings.values():
+            for items in holding.items.values():
+                yield from items.clear_in_steps()
     for side_table in queue.side_tables.all:
         yield from side_table.clear_in_steps()
     yield from queue.tube_names.clear_in_steps()
@@ -51,6 +52,8 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
         policies.unique,
         policies.finished.jobs,
         queue.keys.used,
+        queue.sets.by_key,
+        queue.sets.tubes,
         *queue.values.by_tube.values(),
     ]
     for shard in queue.tracking.endings.shards:

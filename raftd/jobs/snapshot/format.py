@@ -34,7 +34,7 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 60 are used; the next is 61. `dump` yields a piece after the pieces it refers to, and
+    Tags up to 66 are used; the next is 67. `dump` yields a piece after the pieces it refers to, and
     `EndPiece` last.
     """
 
@@ -471,6 +471,7 @@ class ParentPiece(Piece, frozen=True, tag=47):
     cancelled_up_to: int
     children: list[int]
     period_ms: Annotated[int, Since(10)] = 0
+    lacked: Annotated[str, Since(10)] = ""
 
 
 class ParentIdsPiece(Piece, frozen=True, tag=48):
@@ -518,6 +519,30 @@ class ValuesPiece(Piece, frozen=True, tag=54):
     rows: list[tuple[int, bytes, str | None]]
 
 
+class SetsPiece(Piece, frozen=True, tag=64):
+    """Sets of results, which precede their members: (tube, name or parent, owner, is_dropped)."""
+
+    since = 10
+
+    rows: list[tuple[str, str | int, str, bool]]
+
+
+class KeptValuesPiece(Piece, frozen=True, tag=65):
+    """Like `ValuesPiece`, since feature level 10: (job, key, owner, set name, is_final)."""
+
+    since = 10
+
+    rows: list[tuple[int, bytes, str | None, str, bool]]
+
+
+class ErrorOwnersPiece(Piece, frozen=True, tag=66):
+    """The jobs whose errors count as kept data: (job, owner)."""
+
+    since = 10
+
+    rows: list[tuple[int, str]]
+
+
 class OwnedEndingsPiece(Piece, frozen=True, tag=55):
     """Endings since level 9: (job, tube, ending, owner), oldest first for each owner."""
 
@@ -560,7 +585,16 @@ SideTablePiece = (
     | ParentIdsPiece
     | FormerParentIdsPiece
 )
-CapacityPiece = SpacePiece | ValuesPiece | OwnedEndingsPiece | ScheduleOwnersPiece | TubeBasesPiece
+CapacityPiece = (
+    SpacePiece
+    | SetsPiece
+    | ValuesPiece
+    | KeptValuesPiece
+    | ErrorOwnersPiece
+    | OwnedEndingsPiece
+    | ScheduleOwnersPiece
+    | TubeBasesPiece
+)
 GroupPiece = GroupsPiece | OutdatedGroupsPiece | MembersPiece
 DependencyPiece = ParentPiece | ReplacementsPiece
 TrackingPiece = CancelledPiece | EndingsPiece | DeparturesPiece

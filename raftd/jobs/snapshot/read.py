@@ -14,13 +14,21 @@ from operator import attrgetter
 from raftd.errors import UNDECODABLE, CorruptionError, TooOld
 from raftd.jobs import placement
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity import framework_results, kept_data_eviction
+from raftd.jobs.capacity import framework_results
 from raftd.jobs.capacity.kept_data import KINDS
 from raftd.jobs.containers.schedule_table import Schedule
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import NO_ACTIVITY, URGENT_PRI, Activity, Job, JobState, share_number
+from raftd.jobs.model.job import (
+    NO_ACTIVITY,
+    URGENT_PRI,
+    Activity,
+    Job,
+    JobState,
+    Keeping,
+    share_number,
+)
 from raftd.jobs.model.policy_record import PolicyRecord
 from raftd.jobs.model.session import (
     NO_NODE,
@@ -169,16 +177,10 @@ class Loader:
                 self._load_groups(piece)
             case p.ParentPiece() | p.ReplacementsPiece():
                 self._load_dependencies(piece)
-            case (
-                p.SpacePiece()
-                | p.ValuesPiece()
-                | p.OwnedEndingsPiece()
-                | p.ScheduleOwnersPiece()
-                | p.TubeBasesPiece()
-            ):
+            case _ if isinstance(piece, p.CapacityPiece):
                 self._load_capacity(piece)
             case p.EndPiece():
-                kept_data_eviction.restore(machine)
+                machine.restore_limits()
                 machine.clients.detaching.update(
                     (number, machine.clients.sessions[number]) for number in self._detaching
                 )
@@ -294,12 +296,20 @@ class Loader:
                 machine.kept.evicted.update(zip(KINDS, piece.evicted, strict=False))
                 machine.policies.finished.releasing.extend(piece.releasing)
                 machine.values.unconverted = piece.unconverted
+            case p.SetsPiece():
+                for tube, set_name, owner, is_dropped in piece.rows:
+                    result_set = machine.sets.open((tube, set_name), self._share(owner))
+                    if is_dropped:
+                        machine.sets.drop(result_set)
             case p.ValuesPiece():
-                for id, key, owner in piece.rows:
-                    job = machine.jobs[id]
-                    framework_results.convert(
-                        machine, job, job.due_ms, key, owner and self._share(owner)
-                    )
+                for id, key, value_owner in piece.rows:
+                    self._load_value(id, key, value_owner)
+            case p.KeptValuesPiece():
+                for value_row in piece.rows:
+                    self._load_value(*value_row)
+            case p.ErrorOwnersPiece():
+                for id, owner in piece.rows:
+                    machine.count_errors(id, self._share(owner))
             case p.OwnedEndingsPiece():
                 for row in piece.rows:
                     machine.tracking.endings.load(*row)
@@ -308,6 +318,13 @@ class Loader:
             case p.TubeBasesPiece():
                 for name, base in piece.rows:
                     machine.tubes[name].base = base
+
+    def _load_value(
+        self, id: int, key: bytes, owner: str | None, set_name: str = "", is_final: bool = True
+    ) -> None:
+        job = self._machine.jobs[id]
+        keeping = Keeping(owner and self._share(owner), set_name, is_final)
+        framework_results.convert(self._machine, job, job.due_ms, key, keeping)
 
     def _load_groups(self, piece: p.GroupPiece) -> None:
         machine = self._machine
@@ -332,6 +349,7 @@ class Loader:
                 parent = Parent(piece.is_open, array("q"), dict(piece.outcomes))
                 parent = workflows.parents.setdefault(piece.id, parent)
                 parent.cancelled_up_to, parent.period_ms = piece.cancelled_up_to, piece.period_ms
+                parent.lacked = piece.lacked
                 parent.children.extend(piece.children)
                 workflows.child_count += len(piece.children)
                 parents_and_replacements.set_timer(machine, piece.id, piece.timer_ms)

@@ -23,10 +23,12 @@ from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue
 from raftd.jobs.workflows.tables import Workflows
 from raftd.limits import LIMITS, MAX_KEY_LENGTH, MIN_STORED_BODY_BYTES
-from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_4_LEVEL, downgrade
+from raftd.schema.levels import BUDGETS_LEVEL, FEATURE_LEVEL, VERSION_0_4_LEVEL, downgrade
 
 _T = TypeVar("_T")
 _ITEM_BYTES = 64  # per-item overhead
+#: Number of kinds of kept data below feature level 10.
+_OLD_KINDS = 3
 #: Integers encode faster than members of an enum.
 _STATE_NUMBERS = tuple(map(int, JobState))
 
@@ -70,6 +72,9 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield from map(p.TubesPiece, _batches(rows, max_named_items))
     yield from _dump_jobs(queue, piece_bytes, omit_locations)
     yield from _dump_policies(queue.policies, max_named_items)
+    if queue.level >= BUDGETS_LEVEL:
+        sets = ((*key, row.owner, row.is_dropped) for key, row in sorted(queue.sets.by_key.items()))
+        yield from map(p.SetsPiece, _batches(sets, max_named_items))
     yield from _dump_results(queue, piece_bytes)
     yield from _dump_endings(queue, max_named_items, omit_locations)
     yield from map(p.CancelledPiece, _batches(sorted(queue.tracking.cancelled), max_named_items))
@@ -217,10 +222,17 @@ def _dump_endings(queue: Queue, max_items: int, omit_inherited: bool) -> Iterato
 
 def _dump_capacity(queue: Queue, max_items: int) -> Iterator[p.Piece]:
     evicted, releasing = list(queue.kept.evicted.values()), list(queue.policies.finished.releasing)
-    yield p.SpacePiece(queue.space, evicted, releasing, queue.values.unconverted)
     values = (cast(Value, queue.jobs[id]) for _, id in queue.values.expiring)
-    rows = ((value.id, value.key, value.owner) for value in values)
-    yield from map(p.ValuesPiece, _batches(rows, max_items))
+    if queue.level >= BUDGETS_LEVEL:
+        rows = ((row.id, row.key, *row.keeping) for row in values)
+        yield p.SpacePiece(queue.space, evicted, releasing, queue.values.unconverted)
+        yield from map(p.KeptValuesPiece, _batches(rows, max_items))
+        errors = ((id, row.owner) for id, row in queue.kept_errors.sorted_items())
+        yield from map(p.ErrorOwnersPiece, _batches(errors, max_items))
+    else:
+        old_rows = ((row.id, row.key, row.keeper.owner) for row in values)
+        yield p.SpacePiece(queue.space, evicted[:_OLD_KINDS], releasing, queue.values.unconverted)
+        yield from map(p.ValuesPiece, _batches(old_rows, max_items))
     owners = sorted(queue.schedules.owners.items())
     yield from map(p.ScheduleOwnersPiece, _batches(owners, max_items))
     bases = ((name, tube.base) for name, tube in queue.policies.tubes.items() if any(tube.base))
@@ -253,7 +265,7 @@ def _dump_dependencies(workflows: Workflows, max_items: int) -> Iterator[p.Piece
         fields = (id, parent.is_open, outcomes, parent.timer_ms, parent.cancelled_up_to)
         for start in range(0, len(parent.children) or 1, max_items):
             children = parent.children[start : start + max_items].tolist()
-            yield p.ParentPiece(*fields, children, parent.period_ms)
+            yield p.ParentPiece(*fields, children, parent.period_ms, parent.lacked)
     yield from map(p.ReplacementsPiece, _batches(sorted(workflows.replacements.items()), max_items))
 
 

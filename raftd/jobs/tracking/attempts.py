@@ -11,7 +11,7 @@ from raftd.jobs.state import Queue
 from raftd.jobs.tracking.job_details import AttemptState
 from raftd.limits import MAX_FAILED_ATTEMPT_LENGTH, MAX_FAILED_ATTEMPTS, MAX_TRACEBACK_LENGTH
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import BUDGETS_LEVEL, VERSION_0_3_LEVEL
 from raftd.schema.policy import NO_POLICY
 
 
@@ -64,11 +64,13 @@ def find_worker(queue: Queue, job: Job) -> str:
 
 
 def record_failure(queue: Queue, job: Job, worker: str, error: str, traceback: str = "") -> None:
-    """Add a failed attempt to the job's history, unless memory is low."""
-    if queue.level < VERSION_0_3_LEVEL or queue.is_memory_low:
+    """Add a failed attempt to the job's history. Below feature level 10, low memory prevents it."""
+    if queue.level < VERSION_0_3_LEVEL or (queue.is_memory_low and queue.level < BUDGETS_LEVEL):
         return
     details = queue.tracking.find_details(job.id)
     failure = (queue.now_ms, worker, error[:MAX_FAILED_ATTEMPT_LENGTH])
     failures = (*details.failures, failure)[-MAX_FAILED_ATTEMPTS:]
     details = replace(details, traceback=traceback[-MAX_TRACEBACK_LENGTH:], failures=failures)
     queue.tracking.details[job.id] = details
+    if queue.level >= BUDGETS_LEVEL:
+        queue.count_errors(job.id)

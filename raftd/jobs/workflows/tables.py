@@ -18,7 +18,8 @@ class Parent(Struct, gc=False):
     `children` has their ids in order of creation, and `outcomes` counts those that have ended.
     Children before the index `cancelled_up_to` have been cancelled. `timer_ms` is the time of the
     record's timer, or None. `period_ms` is the time allowed for closing the parent, or 0 until that
-    period has been restarted.
+    period has been restarted. `lacked` is "memory" or "disk" if the children's results have been
+    dropped for lack of it.
     """
 
     is_open: bool
@@ -28,6 +29,7 @@ class Parent(Struct, gc=False):
     cancelled_up_to: int = 0
     buried: int = 0
     period_ms: int = 0
+    lacked: str = ""
 
     @property
     def pending(self) -> int:

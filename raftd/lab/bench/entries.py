@@ -19,7 +19,6 @@ from rich.console import Console
 from rich.status import Status
 from rich.table import Table
 
-from raftd.jobs.capacity.allowances import MAX_KEPT_DIVISOR
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import JobState
 from raftd.jobs.policies.retained_results import FinishedJob
@@ -608,7 +607,7 @@ def _store_large_result(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
         finished.add(-id, small)
     while finished.bytes < 128 * len(result):
         finished.add(-len(finished.jobs), small._replace(result=result))
-    queue.apply(c.MemoryLimit(queue.machine.kept.size_bytes * MAX_KEPT_DIVISOR, 1))
+    queue.apply(c.MemoryLimit(2 * queue.machine.kept.results.size_bytes, 1))
     for job in _reserve_first(queue, "tracked")[:2]:
         yield _perform(queue, operations.Delete([job], result))
     queue.apply(c.MemoryLimit(0, 0))  # the limit would reject the puts of later benchmarks

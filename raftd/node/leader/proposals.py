@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftd.errors import Overloaded
+from raftd.jobs.capacity.allowances import DISK_MINIMUM_DIVISOR
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MIN_FREE_DISK_BYTES, TICK_MS
 from raftd.node.config import NodeConfig
@@ -21,12 +22,19 @@ from raftd.raft.messages import Configuration, EntryKind
 from raftd.schema.commands import (
     CloseGateway,
     Directory,
+    DiskLimit,
     DiskSpace,
     Features,
     Settings,
     encode_payload,
 )
-from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL, downgrade
+from raftd.schema.levels import (
+    BUDGETS_LEVEL,
+    FEATURE_LEVEL,
+    VERSION_0_3_LEVEL,
+    VERSION_0_4_LEVEL,
+    downgrade,
+)
 
 #: While disk space is low, started work may add this fraction of the reserved space to the queue.
 #: The data is written up to three times: to the log, to a body file and to its rewritten copy.
@@ -73,8 +81,8 @@ class LeaderProposals:
         self._admission = admission
         self._levels = levels
         self._positions = positions
-        #: Index of the last entry about memory that was proposed in this term.
-        self._memory_index = 0
+        #: Index of the last entry about a limit that was proposed in this term.
+        self._limit_index = 0
         #: The newest configuration whose members all have a known data directory.
         self._configuration_with_directories: Configuration | None = None
         #: Tick at which each gateway (node, incarnation) was last active.
@@ -93,7 +101,7 @@ class LeaderProposals:
     def leader_changed(self, machine: StateMachine) -> None:
         """Discard state from the previous term."""
         self._proposed.clear()
-        self._memory_index = 0
+        self._limit_index = 0
         self._leader_since_tick = None
         if self._raft.is_leader and not machine.settings_index:
             # In a new cluster, propose the settings before the first put, which would otherwise use
@@ -112,7 +120,7 @@ class LeaderProposals:
         if machine.settings != settings or not machine.settings_index:
             self._propose_once(settings)
         self._propose_gateway_closes(machine)
-        self._check_memory(machine)
+        self._check_limits(machine)
         self.check_disk_space(machine)
         self._propose_level(machine)
         if (
@@ -156,13 +164,20 @@ class LeaderProposals:
             ):
                 self._on_gateway_timeout(*key)
 
-    def _check_memory(self, machine: StateMachine) -> None:
-        """Propose the next change that the memory limit requires, once the last one is applied."""
-        if machine.level < VERSION_0_3_LEVEL or machine.applied_index < self._memory_index:
+    def _check_limits(self, machine: StateMachine) -> None:
+        """Propose the next change that the limits require, once the last one is applied."""
+        if machine.level < VERSION_0_3_LEVEL or machine.applied_index < self._limit_index:
             return
-        change = find_memory_change(machine, self._positions.find_memory_limit())
+        memory_change = find_memory_change(machine, self._positions.find_memory_limit())
+        change = memory_change or self._find_disk_change(machine)
         if change is not None and try_propose(self._raft, encode_payload(change)):
-            self._memory_index = self._raft.log.last_index
+            self._limit_index = self._raft.log.last_index
+
+    def _find_disk_change(self, machine: StateMachine) -> DiskLimit | None:
+        size_bytes = self._positions.find_disk_limit()
+        if machine.level < BUDGETS_LEVEL or size_bytes in (0, machine.space.disk_limit_bytes):
+            return None
+        return DiskLimit(size_bytes, self._disk_allowance_bytes // DISK_MINIMUM_DIVISOR)
 
     def check_disk_space(self, machine: StateMachine) -> None:
         """Propose rejecting puts when disk space is low, or accepting them again.
@@ -178,11 +193,15 @@ class LeaderProposals:
         if not is_low or machine.level < VERSION_0_4_LEVEL:
             allowance_bytes = 0
         elif not allowance_bytes:
-            config = self._config
-            reserved_bytes = max(config.min_free_disk_bytes, 2 * config.limits.segment_bytes)
-            allowance_bytes = min(reserved_bytes, MIN_FREE_DISK_BYTES) // _DISK_ALLOWANCE_DIVISOR
+            allowance_bytes = self._disk_allowance_bytes
         if (change := DiskSpace(is_low, allowance_bytes)) != current:
             self._propose_once(change, machine.level)
+
+    @property
+    def _disk_allowance_bytes(self) -> int:
+        config = self._config
+        reserved_bytes = max(config.min_free_disk_bytes, 2 * config.limits.segment_bytes)
+        return min(reserved_bytes, MIN_FREE_DISK_BYTES) // _DISK_ALLOWANCE_DIVISOR
 
     def _propose_level(self, machine: StateMachine) -> None:
         """Raise the cluster's feature level if all members allow it. It never decreases."""

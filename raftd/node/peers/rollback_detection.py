@@ -6,7 +6,7 @@ disk. The peers store the position, and compare it with the hello of the node's 
 
 A peer detects a copy only if it was connected to the node after the copy was made.
 
-A position also contains the node's memory limit, which peers must know even while the node is down.
+A position also contains the node's limits, which peers must know even while the node is down.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from raftd.node.environment import Transport
 from raftd.node.peers.feature_levels import FeatureLevels
 from raftd.node.state import NodeState
 from raftd.raft.messages import Position
+from raftd.raft.quorum import majority_value
 from raftd.schema.commands import MemoryLimit
 from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.wire.peer import Hello, Refusal, RefusalCode
@@ -89,6 +90,7 @@ class Positions:
                 position,
                 index=max(position.index, known.index),
                 max_memory_bytes=position.max_memory_bytes or known.max_memory_bytes,
+                disk_limit_bytes=position.disk_limit_bytes or known.disk_limit_bytes,
             )
 
     def find_memory_limit(self) -> MemoryLimit:
@@ -102,6 +104,12 @@ class Positions:
         members = {config.node, *self._node.raft.membership.members}
         found = [(size, node) for node, size in limits.items() if size and node in members]
         return MemoryLimit(*min(found, default=(0, 0)))
+
+    def find_disk_limit(self) -> int:
+        """Return the disk limit that a majority of the voters have, or 0 if it is unknown."""
+        limits = {node: known.disk_limit_bytes for node, known in self.known.items()}
+        limits[self._node.config.node] = self._node.disk_limit_bytes
+        return majority_value(self._node.raft.membership.voter_sets, limits)
 
     def poll(self, now_ms: int) -> None:
         """Report and store positions if that is due. Call this several times per second."""
@@ -121,11 +129,10 @@ class Positions:
         self._is_reporting = True
 
     def _report(self) -> None:
-        raft = self._node.raft
+        node, raft = self._node, self._node.raft
         index = min(raft.log.commit_index, raft.log.durable_index)
-        position = Position(
-            self._started_us, raft.incarnation, index, self._node.config.max_memory_bytes
-        )
+        limits = node.config.max_memory_bytes, node.disk_limit_bytes
+        position = Position(self._started_us, raft.incarnation, index, *limits)
         for peer in raft.peers:
             if self._levels.find(peer) >= VERSION_0_3_LEVEL:
                 self._transport.send(peer, position)

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftd.common.note import Note
+from raftd.limits import TICK_MS
 from raftd.node.state import NodeState
 from raftd.raft.messages import Snapshot, total_bytes
 
@@ -26,6 +27,12 @@ FREE_DISK_FACTOR = 1.25
 #: Bounds on the space for a restart, which writes the vote file and a few new blocks of the log.
 _MIN_RESTART_BYTES = 16 << 10
 _MAX_RESTART_BYTES = 1 << 20
+#: Data can be on disk three times: in the log, in a file, and in that file's successor.
+_COPIES = 3
+#: The disk limit follows the free space only in steps of this fraction, which each need an entry.
+_LIMIT_STEP = 1 / 8
+#: Number of ticks between two calculations of the disk limit.
+_LIMIT_TICKS = 1_000 // TICK_MS
 
 DISK_FULL = "the disk is full"
 
@@ -45,6 +52,7 @@ class DiskSpaceMonitor:
         self._restart_bytes = self._transfer_bytes = 0
         #: The space for the snapshot that is being written, or 0, and the log's limit meanwhile.
         self._taken_bytes = self._max_log_bytes = 0
+        self._limit_tick = 0
 
     def update(self, next_snapshot_bytes: int, includes_snapshot: bool) -> None:
         """Update `is_low` and the room for the log.
@@ -71,6 +79,18 @@ class DiskSpaceMonitor:
         room.is_exhausted = store.free_bytes < _MIN_RESTART_BYTES // 2
         room.update(self._count_free_bytes() - self._restart_bytes, max(0, reserve_bytes))
         self._update_full()
+        if includes_snapshot and node.raft.tick_count >= self._limit_tick:
+            self._update_limit()
+
+    def _update_limit(self) -> None:
+        """Calculate the disk limit, which depends on other files, but not on this node's own."""
+        node, store = self._node, self._node.store
+        self._limit_tick = node.raft.tick_count + _LIMIT_TICKS
+        own_bytes = store.log_bytes + store.snapshots.state_bytes + store.bodies.size_bytes
+        limit_bytes = max(1, (store.free_bytes + own_bytes - self.reserved_bytes) // _COPIES)
+        step_bytes = _LIMIT_STEP * max(limit_bytes, self.reserved_bytes // 8)
+        if not node.disk_limit_bytes or abs(limit_bytes - node.disk_limit_bytes) > step_bytes:
+            node.disk_limit_bytes = limit_bytes
 
     def _count_free_bytes(self) -> int:
         """Return the free space that remains after the writes in progress."""

@@ -9,6 +9,7 @@ from raftd.jobs.model.group_data import Group
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.workflows import groups
 from raftd.limits import MAX_CHILDREN_SCANNED, MAX_DELIVERED_BYTES, MAX_GROUPS_LISTED
+from raftd.schema.tube_purposes import describe_dropped_set
 from raftd.wire import client as w
 
 
@@ -51,6 +52,9 @@ def find_child_results(
     job, parent = machine.jobs.get(id), machine.workflows.parents.get(id)
     if job is None or parent is None or job.tube.name not in readable:
         return w.ChildResults(None)
+    if parent.lacked:
+        what = f"the results of the children of job {id}"
+        return w.ChildResults(None, error=describe_dropped_set(what, parent.lacked))
     results: list[w.FinishedInfo] = []
     after, size_bytes = max(0, after), 0
     for child in parent.children[after : after + MAX_CHILDREN_SCANNED]:

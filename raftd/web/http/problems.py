@@ -115,6 +115,11 @@ PROBLEMS: dict[str, ProblemKind] = {
     ),
     "bad-job": ProblemKind(422, "The job is invalid", "See `detail` for the conflicting values."),
     "bad-search": ProblemKind(422, "The search is invalid", "See `detail` for the invalid value."),
+    "results-gone": ProblemKind(
+        410,
+        "The results of the children are gone",
+        "The cluster has dropped them for lack of memory or disk space.",
+    ),
     "no-result": ProblemKind(
         404,
         "The result of the job is unknown",

@@ -183,7 +183,12 @@ class WorkflowApi(QueueApi):
 
         return await self._read(request, query, lambda machine: MAX_SEARCHED_JOBS)
 
-    @route("GET", "/v1/jobs/{id}/children/results", query=_ChildPosition, problems=_PARENT_PROBLEMS)
+    @route(
+        "GET",
+        "/v1/jobs/{id}/children/results",
+        query=_ChildPosition,
+        problems=(*_PARENT_PROBLEMS, "results-gone"),
+    )
     async def _list_child_results(self, request: RoutedRequest) -> ChildResultList:
         """List the retained results of the children of a parent job."""
 
@@ -191,6 +196,8 @@ class WorkflowApi(QueueApi):
             _find_parent(machine, request)
             id, readable = request.parts["id"], request.permissions.readable
             step = find_child_results(machine, id, request.query.after, now_ms, readable)
+            if step.error:
+                raise Rejected("results-gone", f"{step.error[0].upper()}{step.error[1:]}.")
             results = [
                 Result(
                     child.id,

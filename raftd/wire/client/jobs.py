@@ -248,13 +248,14 @@ class ChildResultsRequest(BaseRequest, frozen=True, tag=40):
 
 class ChildResults(BaseMessage, frozen=True, tag=63):
     """Results of children, or None if there is no such parent. Unless `is_done`, repeat the request
-    with this `after`."""
+    with this `after`. The results are also None if they were dropped; `error` then says why."""
 
     since = 8
 
     results: list[FinishedInfo] | None
     after: int = 0
     is_done: bool = True
+    error: Annotated[str, Since(10)] = ""
 
 
 class HistoryRequest(BaseRequest, frozen=True, tag=26):

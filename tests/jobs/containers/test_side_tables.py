@@ -74,6 +74,7 @@ def test_a_new_option_table_is_filled_charged_counted_and_emptied():
 def test_each_side_table_is_in_snapshots():
     machine = StateMachine()
     with_own_code = ["policies.policy_records", "workflows.members", "workflows.parents"]
+    with_own_code.append("kept_errors")
     paths = with_own_code + [kind.table for kind in get_args(SideTablePiece)]
     stored = attrgetter(*paths)(machine)
     assert sorted(map(id, stored)) == sorted(map(id, machine.side_tables.all))

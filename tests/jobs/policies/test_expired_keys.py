@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.capacity import key_sweep
+from raftd.jobs.capacity import upgrade_sweep
 from raftd.jobs.policies import unique_keys
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
@@ -50,15 +50,15 @@ def test_a_rejected_put_frees_an_expired_key_only_since_level_9(level, keys):
 def test_nodes_agree_at_level_10_and_keep_the_keys_that_have_not_expired(level):
     first, second = nodes = create_nodes(level)
     for node in nodes:
-        assert not key_sweep.has_ended(node.machine)
+        assert not upgrade_sweep.has_ended(node.machine)
         node.entry(c.Features(KEY_EXPIRY_LEVEL))
-        assert key_sweep.has_ended(node.machine)
+        assert upgrade_sweep.has_ended(node.machine)
         assert [key for _, key in node.machine.policies.unique] == ["lasts", "stays"]
     assert first.machine.digest() == second.machine.digest()
     assert first.machine.usage == second.machine.usage
 
 
-@pytest.mark.parametrize("older_jobs", [0, key_sweep.MAX_SWEPT_JOBS])
+@pytest.mark.parametrize("older_jobs", [0, upgrade_sweep.MAX_SWEPT_JOBS])
 @pytest.mark.parametrize("limit", ["disk", "exceeded", "reached by one node"])
 def test_limits_that_began_with_different_sizes_agree_at_level_10(limit, older_jobs):
     first, second = nodes = create_nodes(9, older_jobs)
@@ -74,12 +74,12 @@ def test_limits_that_began_with_different_sizes_agree_at_level_10(limit, older_j
     for node in nodes:
         node.entry(c.Features(KEY_EXPIRY_LEVEL))
     assert first.do(*[put()] * 10) == second.do(*[put()] * 10)
-    assert key_sweep.has_ended(first.machine)
+    assert upgrade_sweep.has_ended(first.machine)
     assert first.machine.digest() == second.machine.digest()
 
 
 def test_a_long_sweep_takes_several_entries_admits_the_same_puts_and_survives_a_restart():
-    first, second = nodes = create_nodes(9, 3 * key_sweep.MAX_SWEPT_JOBS)
+    first, second = nodes = create_nodes(9, 3 * upgrade_sweep.MAX_SWEPT_JOBS)
     limit = c.MemoryLimit(second.machine.usage.queue_bytes + 2_000, 1)
     for node in nodes:
         node.entry(limit)
@@ -90,10 +90,10 @@ def test_a_long_sweep_takes_several_entries_admits_the_same_puts_and_survives_a_
     second.machine = load(dump(second.machine))
     for _ in range(2):
         for node in nodes:
-            assert not key_sweep.has_ended(node.machine)
+            assert not upgrade_sweep.has_ended(node.machine)
             assert node.machine.next_due_ms() == node.now
             node.later(0)
-    assert all(key_sweep.has_ended(node.machine) for node in nodes)
+    assert all(upgrade_sweep.has_ended(node.machine) for node in nodes)
     assert first.machine.digest() == second.machine.digest()
     assert first.machine.next_due_ms() is None
 

@@ -23,6 +23,7 @@ from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.tube_purposes import VALUE_DELAY_S
+from tests.jobs.capacity.harness import value
 from tests.jobs.harness import JOB, Policies, Schedules
 
 COUNT = 400
@@ -126,6 +127,12 @@ FILLS = {
     "results": finish,
     "results of children": finish_children,
     "values": store_values,
+    "chords": lambda queue: perform_all(
+        queue, lambda name: value(f"value chord-unlock-{name} size", b"3")
+    ),
+    "members of chords": lambda queue: perform_all(
+        queue, lambda name: value("member", tube=f"results;celery;chord-unlock-{name}")
+    ),
     "unique keys": lambda queue: perform_all(
         queue, lambda name: o.Put("mail", [JOB], unique=o.Unique(name * 9))
     ),
@@ -252,8 +259,9 @@ def test_low_memory_rejects_puts_but_not_work():
     assert queue.put()
 
 
-def test_low_memory_bounds_errors():
+def test_low_memory_bounds_errors_at_level_9():
     queue = Policies()
+    queue.machine.level = 9
     ids = [queue.put() for _ in range(5)]
     queue.do(*(c.Put(1, 0, 0, 1_000, b"", "other") for _ in range(120)))
     queue.entry(c.MemoryLimit(16 * 2_500, 1))

@@ -7,13 +7,12 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.handlers import replay
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import overflow_and_dead_letters
-from raftd.jobs.policies.retained_results import MAX_EVICTIONS, FinishedJob, FinishedJobs
+from raftd.jobs.policies.retained_results import MAX_EVICTIONS, FinishedJob
 from raftd.jobs.policies.retries import backoff_ms
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
@@ -561,7 +560,7 @@ def remember(jobs, id, job, max_bytes):
 
 def test_the_number_and_size_of_results_are_limited_below_level_9(monkeypatch):
     monkeypatch.setattr("raftd.jobs.policies.retained_results.MAX_FINISHED_JOBS", 100)
-    jobs = FinishedJobs(Kept())
+    jobs = StateMachine().policies.finished
     for id in range(1_000):
         remember(
             jobs, id, FinishedJob("t", 0, id, id + 1_000_000, bytes(5 if id < 500 else 50)), 1_000
@@ -575,7 +574,7 @@ def test_the_number_and_size_of_results_are_limited_below_level_9(monkeypatch):
 
 @pytest.mark.parametrize(("max_bytes", "evicted"), [(1_000_000, 500), (2_000_000, MAX_EVICTIONS)])
 def test_a_large_result_evicts_many_results_only_to_make_room(max_bytes, evicted):
-    jobs = FinishedJobs(Kept())
+    jobs = StateMachine().policies.finished
     for id in range(1_000):
         jobs.add(id, FinishedJob("t", 0, 0, 1, bytes(1_000)))
     remember(jobs, 1_000, FinishedJob("t", 0, 5, 6, bytes(500_000)), max_bytes)

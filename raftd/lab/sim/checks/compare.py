@@ -16,10 +16,10 @@ from raftd.jobs.model.session import ConnectionSession
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.tracking.job_details import AttemptState
 from raftd.jobs.workflows.groups import find_next
-from raftd.lab.sim.model import dependencies, groups, policies
+from raftd.lab.sim.model import budgets, dependencies, groups, policies
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.model.sessions import unfinished
-from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.levels import BUDGETS_LEVEL, VERSION_0_4_LEVEL
 
 _STATES = ("ready", "delayed", "reserved", "buried")
 _JOB_COUNTERS = ("reserves", "timeouts", "releases", "buries", "kicks")
@@ -160,10 +160,16 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         and list(msgspec.structs.astuple(machine.usage)[:3]),
         "evicted": list(machine.kept.evicted.values()),
         "values": {
-            value.id: [value.key.decode(), value.owner]
+            value.id: [value.key.decode(), *value.keeping]
             for values in machine.values.by_tube.values()
             for value in values.values()
         },
+        "kept data": machine.level >= BUDGETS_LEVEL
+        and [
+            {owner: [held.size_bytes, held.large_bytes] for owner, held in pool.holdings.items()}
+            for pool in machine.kept.pools
+        ],
+        "dropped results": {id: row.lacked for id, row in workflows.parents.items() if row.lacked},
         "temporary": {tube.name for tube in machine.tubes.values() if tube.is_temporary},
         "topics": list(machine.declarations.items()),
         "directories": machine.directories,
@@ -344,6 +350,10 @@ def describe_model(model: Model) -> list[Description]:
         "usage": model.level >= VERSION_0_4_LEVEL and model.usage,
         "evicted": model.evicted,
         "values": {id: job["value"] for id, job in model.jobs.items() if "value" in job},
+        "kept data": model.level >= BUDGETS_LEVEL and budgets.sum_holdings(model),
+        "dropped results": {
+            id: row["lacked"] for id, row in model.parents.items() if "lacked" in row
+        },
         "temporary": model.temporary,
         "topics": [(name, model.owners[name]) for name in model.topics],
         "directories": model.directories,

@@ -27,8 +27,8 @@ from raftd.lab.sim.checks.records import (
 from raftd.lab.sim.checks.steps import check_step
 from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process
-from raftd.lab.sim.model.capacity import count_error_bytes
 from raftd.lab.sim.model.queue import Model
+from raftd.lab.sim.model.sizes import count_error_bytes
 from raftd.raft.messages import (
     Configuration,
     Snapshot,

@@ -76,8 +76,9 @@ def choose_import(
 def choose_value(random: Random, body: bytes) -> o.Put:
     """Return the put of a framework's result, or of the state of a chord."""
     key = f"{random.choice(('task ', 'task ', 'chord-unlock-'))}{random.randrange(4)}"
+    is_member = random.random() < 0.25
     return o.Put(
-        "results;sim",
+        f"results;sim;chord-unlock-{random.randrange(4)}" if is_member else "results;sim",
         [o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, body)],
         unique=o.Unique(key, replaces=random.random() < 0.7),
         ttl_ms=random.choice((2_000, 600_000)),

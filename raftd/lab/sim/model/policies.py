@@ -469,6 +469,9 @@ def job_finished(model: Model, job: Job, result: bytes) -> None:
     if retain:
         failed = job["reserves"] - job["releases"] - job["buries"] - 1 - job["ignored_attempts"]
         has_parent = job["parent"] in model.jobs.keys() & model.parents
+        has_parent = has_parent and "lacked" not in model.parents[job["parent"]]
+        if has_parent and all(row[6] != job["parent"] for row in model.finished.values()):
+            model.set_owners[job["parent"]] = job["user"] if model.level >= 10 else ""
         model.finished[job["id"]] = (
             job["tube"],
             failed,

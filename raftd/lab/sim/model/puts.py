@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftd.lab.sim.model import capacity, dependencies, policies, tracking
+from raftd.lab.sim.model import budgets, capacity, dependencies, policies, sizes, tracking
 from raftd.lab.sim.model import users as access
 from raftd.lab.sim.model.capacity import VALUE_DELAY_MS, RequestCost
 from raftd.lab.sim.model.policies import TUBE_FULL
@@ -102,7 +102,7 @@ def _put_duplicate(
     cost.growth = {}
     refusal = admit_put(model, key, cost) if model.level < 8 else None
     if model.level >= capacity.LEVEL and put.key:
-        refusal = admit_put(model, key, RequestCost(1, capacity.text_bytes(put.key)))
+        refusal = admit_put(model, key, RequestCost(1, sizes.text_bytes(put.key)))
     return refusal or [_INSERTED_MANY, old["id"], 1, True]
 
 
@@ -115,43 +115,72 @@ def _check_old_put(model: Model, key: Key, cost: RequestCost) -> Refusal:
 
 def _put_value(model: Model, key: Key, put: PutFields, cost: RequestCost) -> list[Any]:
     (pri, _, ttr_ms, body), name = put.jobs[0], put.unique[0]
-    values = [job for job in capacity.find_values(model) if job["tube"] == put.tube]
-    stored = next((job for job in values if job["value"][0] == name), None)
+    stored = budgets.find_value(model, put.tube, name)
     old = stored if stored and model.now_ms < stored["deadline"] else None
     if old is not None and not any(put.unique[3:]):
         return _put_duplicate(model, key, put, old, cost)
     is_pinned = put.is_pinned
     if is_pinned is None:
         is_pinned = capacity.is_needed_by_chord(put.tube, name, body)
-    cost.memory, cost.disk = 900 * (put.tube not in model.tubes()), 0
-    if is_pinned:
-        cost.memory += capacity.value_bytes(name, body)
-        cost.disk = len(body)
-        if old is not None and old["value"][1] is None:
-            cost.memory -= capacity.value_bytes(name, old["body"])
-            cost.disk -= len(old["body"])
+    cost.memory = cost.disk = 0
     if old is not None:
         growth = len(body) - len(old["body"])
         cost.growth = {put.tube: (0, growth)} if growth > 0 else {}
-    is_started = not is_pinned or capacity.is_follow_up(model, key, put.is_follow_up is not False)
-    if refusal := capacity.admit(model, access.find_session_user(model, key), cost, is_started):
+    user = access.find_session_user(model, key)
+    owner = access.identity(model, access.find_login(model, key))
+    if model.level < budgets.LEVEL:
+        value = [name, None if is_pinned else owner, "", True]
+        refusal = _admit_old_value(model, key, put, cost, old if is_pinned else None, is_pinned)
+    else:
+        set_name = budgets.find_set_name(put.tube, name) if is_pinned else ""
+        if set_name and budgets.is_dropped(model, put.tube, set_name):
+            return [_INSERTED_MANY, 0, 1, False]
+        value, is_worker = [name, owner, set_name, not is_pinned], access.may_work(user)
+        refusal = capacity.admit(model, None if is_worker else user, cost, is_worker)
+        if is_worker and not refusal:
+            access.jobs_created(model, user, 1, len(body) + cost.other)
+    if refusal:
         return refusal
+    id = store_value(model, put.tube, value, (pri, ttr_ms, body), put.ttl_ms)
+    return [_INSERTED_MANY, id, 1, old is not None]
+
+
+def _admit_old_value(
+    model: Model, key: Key, put: PutFields, cost: RequestCost, old: Job | None, is_pinned: bool
+) -> Refusal:
+    name, body = put.unique[0], put.jobs[0][3]
+    cost.memory = 900 * (put.tube not in model.tubes())
+    if is_pinned:
+        cost.memory += sizes.value_bytes(name, body)
+        cost.disk = len(body)
+    if old is not None and old["value"][1] is None:
+        cost.memory -= sizes.value_bytes(name, old["body"])
+        cost.disk -= len(old["body"])
+    is_started = not is_pinned or capacity.is_follow_up(model, key, put.is_follow_up is not False)
+    return capacity.admit(model, access.find_session_user(model, key), cost, is_started)
+
+
+def store_value(
+    model: Model, tube: str, value: list[Any], new: tuple[int, int, bytes], ttl_ms: int
+) -> int:
+    """Store a value with the priority, time to run and body in `new`, and return its id."""
+    name, owner, set_name, _ = value
+    stored, is_pinned = budgets.find_value(model, tube, name), owner is None or set_name
     if stored is not None:
         is_overwritten = not is_pinned and model.level >= tracking.DEPARTURES_LEVEL
         model.remove(stored, "value-overwritten" if is_overwritten else "replaced")
     else:
         model.total += 1
-        model.puts[put.tube] = model.puts.get(put.tube, 0) + 1
+        model.puts[tube] = model.puts.get(tube, 0) + 1
+    if members := budgets.find_members(model).get(budgets.to_set_key(tube, set_name)):
+        value[1] = members[0]["value"][1]
     kept = stored if is_pinned else None
     model.last_id += kept is None
-    job = model.new_job(
-        kept["id"] if kept else model.last_id, PutFields(put.tube), pri, ttr_ms, body
-    )
-    lifetimes = (put.ttl_ms, policies.policy_field(model, job, "ttl"), VALUE_DELAY_MS // 2)
-    owner = None if is_pinned else access.identity(model, access.find_login(model, key))
-    job |= {"value": [name, owner], "state": "delayed", "created": (kept or job)["created"]}
+    job = model.new_job(kept["id"] if kept else model.last_id, PutFields(tube), *new)
+    lifetimes = (ttl_ms, policies.policy_field(model, job, "ttl"), VALUE_DELAY_MS // 2)
+    job |= {"value": value, "state": "delayed", "created": (kept or job)["created"]}
     job["deadline"] = model.now_ms + min(filter(None, lifetimes))
-    return [_INSERTED_MANY, job["id"], 1, old is not None]
+    return int(job["id"])
 
 
 def admit_results(model: Model, key: Key, jobs: list[Any], result: bytes = b"") -> Refusal:

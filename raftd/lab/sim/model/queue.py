@@ -14,7 +14,16 @@ from typing import Any
 
 import msgspec
 
-from raftd.lab.sim.model import capacity, dependencies, groups, policies, puts, schedules, tracking
+from raftd.lab.sim.model import (
+    budgets,
+    capacity,
+    dependencies,
+    groups,
+    policies,
+    puts,
+    schedules,
+    tracking,
+)
 from raftd.lab.sim.model import required_rights as rights
 from raftd.lab.sim.model import sessions as clients
 from raftd.lab.sim.model import tube_expiry as leases
@@ -23,7 +32,7 @@ from raftd.lab.sim.model.puts import PutFields
 
 # Tags of payloads, commands and replies (`raftd/schema/commands.py` and `replies.py`).
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)
-LOW_MEMORY, EVICT, MEMORY_LIMIT = 9, 10, 11
+LOW_MEMORY, EVICT, MEMORY_LIMIT, DISK_LIMIT = 9, 10, 11, 12
 PUT, USE, WATCH, IGNORE, RESERVE, RESERVE_JOB, DELETE, RELEASE, BURY, TOUCH = range(1, 11)
 KICK, KICK_JOB, PAUSE_TUBE, CLOSE_SESSION, DECLARE, RESTORED, PUT_MANY, LEAVE = range(11, 19)
 UNDECLARE, ATTACH, DETACH, SESSION_REQUEST, SET_POLICIES, PUT_UNIQUE, REPLAY, SCHEDULE_OPERATION = (
@@ -122,14 +131,17 @@ class Model:
         self.max_job_bytes = _MAX_JOB_BYTES
         self.is_disk_space_low = False
         self.is_memory_low, self.max_tubes, self.max_error_bytes = False, 0, 0
-        #: The fields of `Space` and `Usage`, and the evictions of keys, results and values.
+        #: The fields of `Space` and `Usage`, and the evictions by kind.
         self.space: dict[str, Any] = dict.fromkeys(
             ("limit", "node", "base", "disk base", "allowance"), 0
         )
         self.space["exhausted"] = self.has_rejected = False
         # A simulation has so few jobs that the sweep of expired keys ends in its first entry.
         self.space["swept"], self.is_sweep_due = None, False
-        self.usage, self.evicted = [0, 0, 0], [0, 0, 0]
+        self.space |= dict.fromkeys(("disk limit", "disk minimum", "set base"), 0)
+        self.usage, self.evicted = [0] * 3, [0] * 6
+        #: The owner of the results of each parent's children.
+        self.set_owners: dict[int, str] = {}
         self.level = 0
         self.topics: list[str] = []
         #: The user who declared each topic (`access_model.identity`).
@@ -406,6 +418,8 @@ class Model:
                 capacity.set_disk_space(self, *args)
             case [tag, limit, node] if tag == MEMORY_LIMIT:
                 capacity.set_memory_limit(self, limit, node)
+            case [tag, limit, minimum] if tag == DISK_LIMIT:
+                self.space |= {"disk limit": limit, "disk minimum": minimum}
             case [tag, *_] if tag in (LOW_MEMORY, EVICT) and self.level >= capacity.LEVEL:
                 pass
             case [tag, is_low, max_tubes, max_error_bytes] if tag == LOW_MEMORY:
@@ -890,8 +904,21 @@ class Model:
         groups.join(self, job)
         return job
 
+    def store_value(self, *value: Any) -> int:
+        return puts.store_value(self, *value)
+
+    def error_stored(self, job: dict[str, Any]) -> None:
+        """Make the user who has last reserved `job` the owner of its errors."""
+        if self.level >= budgets.LEVEL:
+            job["error owner"] = access.identity(self, access.find_login(self, job["last holder"]))
+
     def exceeds_max_tubes(self, added: int) -> bool:
-        """Return whether memory is too low for `added` more tubes."""
+        """Return whether memory or disk space is too low for `added` more tubes."""
+        space = self.space
+        max_bytes = space["disk base"] + space["allowance"] + space["disk minimum"]
+        lacks_disk = self.usage[2] + 900 * added > max_bytes
+        if added and self.is_disk_space_low and space["disk limit"] and lacks_disk:
+            return True
         return self.is_memory_low and added > 0 and len(self.tubes()) + added > self.max_tubes
 
     def _declare(self, key: Key, session: dict[str, Any], tube: str) -> list[Any]:
@@ -1020,6 +1047,12 @@ class Model:
             return [NOT_FOUND]
         if job["state"] == "reserved":
             policies.job_finished(self, job, result)
+            if (
+                result
+                and self.level >= budgets.LEVEL
+                and policies.policy_field(self, job, "retain")
+            ):
+                access.jobs_created(self, access.find_session_user(self, key), 0, len(result))
         self.remove(job, "completed" if job["state"] == "reserved" else "deleted")
         self.deletes[job["tube"]] = self.deletes.get(job["tube"], 0) + 1
         self._dispatch_after_release(job["tube"])

@@ -20,7 +20,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.lab.sim.model import capacity, dependencies, groups, policies, puts, schedules, tracking
+from raftd.lab.sim.model import (
+    budgets,
+    capacity,
+    dependencies,
+    groups,
+    policies,
+    puts,
+    schedules,
+    sizes,
+    tracking,
+)
 from raftd.lab.sim.model import required_rights as rights
 from raftd.lab.sim.model import users as access
 
@@ -664,7 +674,9 @@ def _keep_failure(model: Model, job: Job, error: str, traceback: str = "") -> No
 def _keep_error(model: Model, job: Job, error: str) -> None:
     if error:
         model.errors[job["id"]] = error[:_MAX_ERROR]
-        if model.is_memory_low and capacity.count_error_bytes(model.errors) > model.max_error_bytes:
+        model.error_stored(job)
+        is_limited = model.is_memory_low and model.level < budgets.LEVEL
+        if is_limited and sizes.count_error_bytes(model.errors) > model.max_error_bytes:
             del model.errors[job["id"]]
 
 

@@ -95,8 +95,9 @@ def record_failure(
     model: Model, job: Job, error: str, traceback: str = "", worker: str | None = None
 ) -> None:
     """Record a failed attempt. `worker` defaults to the name of the client that holds the job."""
-    if model.level < LEVEL or model.is_memory_low:
+    if model.level < LEVEL or (model.is_memory_low and model.level < 10):
         return
+    model.error_stored(job)
     if worker is None:
         worker = (_find_client(model, job) or {"name": ""})["name"]
     failures = [*job["failures"], [model.now_ms, worker, error[:_MAX_FAILURE_LENGTH]]]

@@ -9,9 +9,12 @@ from msgspec.structs import replace
 from raftd.jobs.capacity import (
     admission,
     allowances,
+    budgets,
     framework_results,
     kept_data_eviction,
+    kept_data_removal,
     memory_and_disk_limits,
+    memory_estimate,
 )
 from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.capacity.request_costs import Cost
@@ -33,14 +36,24 @@ def _tasks_overfill_a_tube_without_limit(original: Any) -> Any:
     return lambda *arguments: True
 
 
-@mutant("kept data is never evicted", kept_data_eviction, "_find_share")
+@mutant("kept data is never evicted", budgets, "find_excess")
 def _kept_data_is_never_evicted(original: Any) -> Any:
-    return lambda queue: 1 << 60
+    return lambda queue: None
+
+
+@mutant("kept data has no limit on disk", budgets, "_list_excesses")
+def _kept_data_has_no_limit_on_disk(original: Any) -> Any:
+    return lambda queue, resource: original(queue, resource) if resource == "memory" else iter(())
+
+
+@mutant("errors have no budget", Queue, "count_errors")
+def _errors_have_no_budget(original: Any) -> Any:
+    return lambda *arguments: None
 
 
 @mutant(
     "the key of a chord's callback is evicted",
-    kept_data_eviction,
+    kept_data_removal,
     "_renew",
     focus=Focus(
         {**dict.fromkeys(SESSION_WORK, 200), "session workflow": 100}, {"max_memory_bytes": 20_000}
@@ -71,9 +84,38 @@ def _full_tube_has_no_allowance(original: Any) -> Any:
     return lambda *arguments: False
 
 
-@mutant("values count as part of the queue", framework_results, "is_pinned")
-def _values_count_as_part_of_the_queue(original: Any) -> Any:
-    return lambda put, key: True
+@mutant("sets stop all producers", memory_estimate, "COUNTED_SETS_SHARE")
+def _sets_stop_all_producers(original: Any) -> Any:
+    return 100
+
+
+@mutant("result rejected for lack of space", admission, "admit_value")
+def _result_rejected_for_lack_of_space(original: Any) -> Any:
+    def admit_value(queue: Queue, session: Any, cost: Cost) -> Any:
+        cost.memory_bytes = cost.body_bytes
+        return admission.admit(queue, None, cost, is_started=False)
+
+    return admit_value
+
+
+@mutant("dropped set leaves no mark", framework_results, "store_mark")
+def _dropped_set_leaves_no_mark(original: Any) -> Any:
+    return lambda *arguments: None
+
+
+@mutant("parent receives partial results", kept_data_removal, "drop_largest_set")
+def _parent_receives_partial_results(original: Any) -> Any:
+    def drop_largest_set(queue: Queue, *arguments: Any) -> None:
+        original(queue, *arguments)
+        for parent in queue.workflows.parents.values():
+            parent.lacked = ""
+
+    return drop_largest_set
+
+
+@mutant("expired results wait for a command", kept_data_eviction, "find_next_due_ms")
+def _expired_results_wait_for_a_command(original: Any) -> Any:
+    return lambda queue: None if (due_ms := original(queue)) != queue.now_ms else due_ms
 
 
 @mutant("low memory never ends", memory_and_disk_limits, "SUFFICIENT_PERCENT")

@@ -20,8 +20,8 @@ from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.lab.sim.checks import Violation, history
 from raftd.lab.sim.checks.final.altered_state import check_altered_state
 from raftd.lab.sim.checks.final.damaged_jobs import check_damaged_jobs, check_files_replaced
+from raftd.lab.sim.checks.final.draining import check_drains
 from raftd.lab.sim.checks.final.full_disks import check_full_disks
-from raftd.lab.sim.checks.limits import check_drains
 from raftd.lab.sim.checks.states import compare_states
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.model.queue import RESERVE
@@ -465,7 +465,7 @@ class ConvergenceCheck:
         if machine.level >= VERSION_0_4_LEVEL:
             if not min_bytes <= machine.space.limit_bytes <= max_bytes:
                 return False
-            used_bytes -= machine.kept.size_bytes
+            used_bytes = machine.usage.queue_bytes
         if machine.is_memory_low:
             return used_bytes >= min_bytes * SUFFICIENT_FRACTION
         return used_bytes < max_bytes
@@ -477,7 +477,7 @@ class ConvergenceCheck:
         checks = self._sim.checks
         compare_states(checks)
         for process in list(self._alive.values())[:1]:
-            check_drains(process.node.machine, is_disk_low=self._sim.options.seed % 2 == 1)
+            check_drains(process.node.machine, self._sim.options.seed)
         batches = checks.model.batches
         if len(set(batches)) != len(batches):
             raise Violation("I15: a batch took effect twice")

@@ -1,0 +1,91 @@
+"""The budgets of kept data, in memory and on disk (docs/sizing.md: Limits).
+
+Jobs come first. Each pool then receives what the pools before it have left of the limit, within a
+smallest and a largest share. The smallest shares lie beyond the limit, so that work can finish.
+
+Sets have an allowance too, because dropping one fails its parent or chord. They therefore count
+toward the limit for producers, which are rejected before any set is dropped. On disk, they give way
+to jobs only while space is low, because no producer is rejected before that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+from raftd.jobs.capacity.allowances import (
+    DISK_MINIMUM_DIVISOR,
+    MIN_SHARE,
+    SET_ALLOWANCE_SHARE,
+    share_of,
+)
+from raftd.jobs.capacity.kept_data import Holding, Pool
+from raftd.jobs.containers.result_sets import ResultSet
+from raftd.jobs.state import Queue
+
+Resource = Literal["memory", "disk"]
+
+#: The largest shares of keys, errors and results, in sixteenths of the limit.
+_MAX_KEYS, _MAX_ERRORS, _MAX_RESULTS = 4, 4, 8
+
+
+class Excess(NamedTuple):
+    """A pool that exceeds its budget of a resource."""
+
+    pool: Pool
+    resource: Resource
+    budget_bytes: int
+
+
+def weigh(data: Pool | Holding | ResultSet, resource: Resource) -> int:
+    return data.size_bytes if resource == "memory" else data.size_bytes + data.large_bytes
+
+
+def find_excess(queue: Queue) -> Excess | None:
+    """Return the first pool that exceeds a budget. There are none until the leader sets a limit."""
+    kept, space, usage = queue.kept, queue.space, queue.usage
+    # Most of the time, all data together is within the smallest of the largest shares.
+    if 0 < space.limit_bytes < 4 * (usage.job_bytes + kept.size_bytes) and (
+        excess := next(_list_excesses(queue, "memory"), None)
+    ):
+        return excess
+    disk_bytes = usage.disk_bytes + kept.size_bytes + kept.large_bytes
+    if space.disk_limit_bytes and (
+        queue.is_disk_space_low or space.disk_limit_bytes < 4 * disk_bytes
+    ):
+        return next(_list_excesses(queue, "disk"), None)
+    return None
+
+
+def _list_excesses(queue: Queue, resource: Resource) -> Iterator[Excess]:
+    kept, space, usage = queue.kept, queue.space, queue.usage
+    if resource == "memory":
+        limit_bytes, job_bytes = space.limit_bytes, usage.job_bytes
+        min_bytes = share_of(limit_bytes, MIN_SHARE)
+    else:
+        limit_bytes, job_bytes = space.disk_limit_bytes, usage.disk_bytes
+        min_bytes = space.disk_minimum_bytes
+    room_bytes = limit_bytes - job_bytes
+    for pool, max_share in zip(kept.pools, (_MAX_KEYS, 0, _MAX_ERRORS, _MAX_RESULTS), strict=True):
+        if pool is kept.sets:
+            budget_bytes = _find_room_for_sets(queue, resource)
+        else:
+            budget_bytes = min(room_bytes, share_of(limit_bytes, max_share))
+        budget_bytes, used_bytes = max(budget_bytes, min_bytes), weigh(pool, resource)
+        # During an upgrade, a set can still lack some of its members.
+        if used_bytes > budget_bytes and not (pool is kept.sets and queue.is_converting):
+            yield Excess(pool, resource, budget_bytes)
+        room_bytes -= used_bytes
+
+
+def _find_room_for_sets(queue: Queue, resource: Resource) -> int:
+    """Return the budget of the sets. Sessions and the growth of failed jobs do not reduce it."""
+    space, usage = queue.space, queue.usage
+    if resource == "memory":
+        max_bytes = space.memory_base_bytes + share_of(space.limit_bytes, SET_ALLOWANCE_SHARE)
+        return max_bytes - usage.stored_bytes - queue.kept.keys.size_bytes
+    max_bytes = max(space.disk_limit_bytes, DISK_MINIMUM_DIVISOR * space.disk_minimum_bytes)
+    if not queue.is_disk_space_low:
+        return max_bytes
+    unused_bytes = max(0, space.max_disk_bytes - usage.disk_bytes)
+    return min(max_bytes, space.set_base_bytes + space.disk_minimum_bytes + unused_bytes)

@@ -1,0 +1,109 @@
+"""The removal of single items of kept data, because they are outdated or must be evicted."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from raftd.jobs.capacity import framework_results
+from raftd.jobs.capacity.budgets import Resource
+from raftd.jobs.capacity.kept_data import Holding
+from raftd.jobs.containers.result_sets import SetKey
+from raftd.jobs.containers.sorted_pages import SortedPages
+from raftd.jobs.model.job import Value
+from raftd.jobs.state import Queue
+from raftd.schema.tube_purposes import find_tube_of_key
+
+#: Number of kept items that an entry removes, unless it has added more. The leader appends further
+#: entries for the rest.
+MAX_REMOVALS = 500
+#: Number of idempotency keys that an entry renews instead of evicting them.
+MAX_RENEWALS = 500
+
+
+def expire_next_value(queue: Queue) -> bool:
+    """Remove the value that has expired first. Return whether there is one."""
+    first = queue.values.expiring.min()
+    if first is None or queue.now_ms < first[0]:
+        return False
+    framework_results.expire(queue, queue.jobs[first[1]])
+    return True
+
+
+def evict_oldest(queue: Queue, items: Mapping[str, SortedPages[Any]], can_renew: bool) -> bool:
+    """Evict the oldest key, result or value. Return False if a key was renewed instead."""
+    key, result, id = (
+        items[kind].min() if kind in items else None for kind in ("key", "result", "value")
+    )
+    value = cast(Value, queue.jobs[id]) if id is not None else None
+    oldest_ms = min(item[0] for item in (key, result, value and (value.created_ms,)) if item)
+    if key is not None and key[0] == oldest_ms:
+        if can_renew and _renew(queue, key[1]):
+            return False
+        queue.kept.evicted["key"] += queue.keys.find(key[1], queue.now_ms) is not None
+        queue.keys.forget(key[1])
+    elif result is not None and result[0] == oldest_ms:
+        finished = queue.policies.finished
+        queue.kept.evicted["result"] += finished.find(result[1], queue.now_ms) is not None
+        finished.forget(result[1])
+    elif value is not None:
+        queue.kept.evicted["value"] += queue.now_ms < value.expires_ms
+        framework_results.evict(queue, value)
+    return True
+
+
+def _renew(queue: Queue, key: str) -> bool:
+    """Make a key the newest of the kept data if its tube exists. Return whether it has changed.
+
+    If a worker dies while it sends a chord's callback, only this key prevents a second callback.
+    """
+    used = queue.keys.find(key, queue.now_ms)
+    tube = find_tube_of_key(key.rpartition("\n")[2])
+    if used is None or used.time_ms == queue.now_ms or tube not in queue.tubes:
+        return False
+    queue.keys.add(key, used._replace(time_ms=queue.now_ms))
+    return True
+
+
+def evict_error(queue: Queue, holding: Holding) -> None:
+    """Evict the traceback and the failed attempts of the oldest job, or else its error."""
+    details = queue.tracking.details
+    if (id := holding.items["traceback"].min()) is not None:
+        queue.kept.evicted["traceback"] += 1
+        rest = replace(details[id], traceback="", failures=())
+        details.discard(id)
+        if rest.headers or rest.time_limit_ms:
+            details[id] = rest
+    else:
+        queue.kept.evicted["error"] += 1
+        id = holding.items["error"].at(0)
+        del queue.clients.errors[id]
+    queue.count_errors(id, queue.kept_errors[id].owner)
+
+
+def drop_largest_set(queue: Queue, holding: Holding, resource: Resource) -> None:
+    """Drop a set, and record that where its parent or chord will find it."""
+    _, key = cast(tuple[int, SetKey], holding.items[resource].max())
+    dropped = queue.sets.by_key[key]
+    queue.sets.drop(dropped)
+    queue.kept.evicted["set"] += 1
+    tube, name = key
+    if tube:
+        framework_results.store_mark(queue, dropped, resource)
+    elif (parent := queue.workflows.parents.get(name)) is not None:
+        parent.lacked = resource
+
+
+def remove_dropped_member(queue: Queue) -> bool:
+    """Remove a member of a dropped set. Return whether there is one."""
+    key = queue.sets.dropped.min()
+    if key is None:
+        return False
+    id = queue.sets.by_key[key].ids.at(0)
+    if key[0]:
+        framework_results.evict(queue, cast(Value, queue.jobs[id]))
+    else:
+        queue.policies.finished.forget(id)
+    return True

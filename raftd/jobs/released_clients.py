@@ -1,0 +1,48 @@
+"""The meaning of the puts with which released clients store the results of frameworks.
+
+These clients have no operation for a value or a set. This is the only module of the state machine
+that knows a framework.
+"""
+
+from __future__ import annotations
+
+import re
+
+from raftd.schema.operations import Put
+from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, VALUE_DELAY_S
+
+#: The start of the name under which Celery stores the state of a chord.
+_CHORD = "chord-unlock-"
+#: That name, in the key `value NAME size` or in the tube `results;celery;NAME;added`.
+_CHORD_NAME = re.compile(f"{_CHORD}[^ ;]*")
+
+
+def is_value(put: Put) -> bool:
+    """Return whether a put with a unique key stores a value."""
+    return put.tube.startswith(RESULT_TUBE_PREFIX) and put.jobs[0].delay_ms >= VALUE_DELAY_S * 1_000
+
+
+def is_chord_tube(tube: str) -> bool:
+    """Return whether `tube` holds the state of a single chord."""
+    return tube.startswith(RESULT_TUBE_PREFIX) and _CHORD in tube
+
+
+def is_needed_by_chord(tube: str, key: str, body_bytes: int) -> bool:
+    """Return whether to pin a value from a client that does not set `Put.is_pinned`.
+
+    An empty value outside a chord's own tubes marks a chord that has ended.
+    """
+    return _CHORD in tube or (_CHORD in key and body_bytes > 0)
+
+
+def is_pinned(put: Put, key: str) -> bool:
+    """Return whether the client wants a value to be exempt from eviction."""
+    if put.is_pinned is not None:
+        return put.is_pinned
+    return is_needed_by_chord(put.tube, key, len(put.jobs[0].body))
+
+
+def find_set_name(tube: str, key: str) -> str:
+    """Return the set of a pinned value, or "" if the value is the state of an unfinished task."""
+    found = _CHORD_NAME.search(tube) or _CHORD_NAME.search(key)
+    return found[0] if found else ""

@@ -1,0 +1,204 @@
+"""Reference model of the budgets of kept data, since feature level 10.
+
+The model evicts all excess data in one entry, because a simulation has only a few items.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, NamedTuple
+
+from raftd.lab.sim.model import sizes
+from raftd.lab.sim.model.sizes import Job, Model
+
+LEVEL = 10
+_POOLS = ("keys", "sets", "errors", "results")
+#: The positions in `model.evicted`.
+_KEY, _RESULT, _VALUE, _SET, _TRACEBACK, _ERROR = range(6)
+
+SetKey = tuple[str, Any]
+
+
+class KeptItem(NamedTuple):
+    """An evictable item. Among the items of an owner, the lowest `order` is evicted first."""
+
+    pool: str
+    owner: str
+    order: Any
+    kind: int
+    name: Any
+    memory: int
+    large: int = 0
+
+    def weigh(self, resource: str) -> int:
+        return self.memory + self.large * (resource == "disk")
+
+
+def find_set_name(tube: str, key: str) -> str:
+    found = re.search("chord-unlock-[^ ;]*", f"{tube} {key}")
+    return found[0] if found else ""
+
+
+def to_set_key(tube: str, name: str) -> SetKey:
+    return ";".join(tube.split(";")[:2]), name
+
+
+def find_members(model: Model) -> dict[SetKey, list[Job]]:
+    """Return the values of each set."""
+    sets: dict[SetKey, list[Job]] = {}
+    for job in sizes.find_values(model):
+        if job["value"][2]:
+            sets.setdefault(to_set_key(job["tube"], job["value"][2]), []).append(job)
+    return sets
+
+
+def find_set_tubes(model: Model) -> set[str]:
+    sets = find_members(model).items()
+    return {job["tube"] for (store, _), jobs in sets for job in jobs if job["tube"] != store}
+
+
+def find_value(model: Model, tube: str, key: str) -> Job | None:
+    values = sizes.find_values(model)
+    return next((job for job in values if (job["tube"], job["value"][0]) == (tube, key)), None)
+
+
+def is_dropped(model: Model, tube: str, name: str) -> bool:
+    mark = find_value(model, to_set_key(tube, name)[0], f"dropped {name}")
+    return mark is not None and model.now_ms < mark["deadline"]
+
+
+def list_items(model: Model) -> list[KeptItem]:
+    """Return all kept data. Below level 10, there are only keys and unpinned results."""
+    items = []
+    for name, time_ms, fingerprint, _ in model.keys:
+        owner = name.split("\n")[0] if "\n" in name else ""
+        size = 510 + sizes.text_bytes(name) + len(fingerprint)
+        items.append(KeptItem("keys", owner, (time_ms, _KEY, name), _KEY, name, size))
+    parents: dict[int, int] = {}
+    for id, (_, _, time_ms, _, result, owner, parent) in model.finished.items():
+        if parent:
+            parents[parent] = parents.get(parent, 900) + 530 + len(result)
+        else:
+            order = time_ms, _RESULT, id
+            items.append(KeptItem("results", owner, order, _RESULT, id, 570 + len(result)))
+    for job in sizes.find_values(model):
+        if job["value"][1] is not None and not job["value"][2]:
+            order, id = (job["created"], _VALUE, job["id"]), job["id"]
+            items.append(KeptItem("results", job["value"][1], order, _VALUE, id, *_measure(job)))
+    if model.level < LEVEL:
+        return items
+    for id, size in parents.items():
+        items.append(KeptItem("sets", model.set_owners.get(id, ""), 0, _SET, ("", id), size))
+    for key, jobs in find_members(model).items():
+        memory, large = map(sum, zip(*map(_measure, jobs), strict=True))
+        memory += 900 + len(key[0]) + sizes.text_bytes(key[1])
+        memory += 1_550 * len({job["tube"] for job in jobs} - {key[0]})
+        items.append(KeptItem("sets", jobs[0]["value"][1], 0, _SET, key, memory, large))
+    for id, job in model.jobs.items():
+        error_bytes = sizes.count_error_bytes({id: model.errors[id]}) if id in model.errors else 0
+        for kind, size in (_TRACEBACK, sizes.count_failure_bytes(job)), (_ERROR, error_bytes):
+            if size:
+                owner = job.get("error owner", "")
+                items.append(KeptItem("errors", owner, (kind, id), kind, id, 160 + size))
+    return items
+
+
+def _measure(job: Job) -> tuple[int, int]:
+    return sizes.value_bytes(job["value"][0], job["body"]), sizes.large_bytes(job["body"])
+
+
+def weigh(items: list[KeptItem], pool: str, resource: str) -> int:
+    return sum(item.weigh(resource) for item in items if item.pool == pool)
+
+
+def sum_holdings(model: Model) -> list[dict[str, list[int]]]:
+    """Return the memory and the large bodies of each owner, for each pool."""
+    pools: dict[str, dict[str, list[int]]] = {pool: {} for pool in _POOLS}
+    for item in list_items(model):
+        memory, large = pools[item.pool].get(item.owner, (0, 0))
+        pools[item.pool][item.owner] = [memory + item.memory, large + item.large]
+    return list(pools.values())
+
+
+def find_excess(model: Model, job_bytes: int) -> tuple[str, str, int] | None:
+    """Return the first pool that exceeds a budget, with the resource and that budget."""
+    space, (_, stored, disk), items = model.space, model.usage, list_items(model)
+    for resource, limit in ("memory", space["limit"]), ("disk", space["disk limit"]):
+        used = {pool: weigh(items, pool, resource) for pool in _POOLS}
+        if resource == "memory":
+            room, smallest = limit - job_bytes, limit // 16
+            sets = space["base"] + 5 * limit // 16 - stored - used["keys"]
+        else:
+            room, smallest = limit - disk, space["disk minimum"]
+            sets = max(limit, 4 * smallest)
+            if model.is_disk_space_low:
+                unused = max(0, space["disk base"] + space["allowance"] - disk)
+                sets = min(sets, space["set base"] + smallest + unused)
+        budgets = {
+            "keys": min(limit // 4, room),
+            "sets": sets,
+            "errors": min(limit // 4, room - used["keys"] - used["sets"]),
+            "results": min(limit // 2, room - used["keys"] - used["sets"] - used["errors"]),
+        }
+        for pool, budget in budgets.items():
+            if limit and used[pool] > max(smallest, budget):
+                return pool, resource, max(smallest, budget)
+    return None
+
+
+def trim(model: Model, pools: tuple[str, ...], resource: str, budget: int) -> None:
+    """Evict from the owner who holds most, until `pools` together fit in `budget`."""
+    while True:
+        items = [item for item in list_items(model) if item.pool in pools]
+        held: dict[str, int] = {}
+        for item in items:
+            held[item.owner] = held.get(item.owner, 0) + item.weigh(resource)
+        if sum(held.values()) <= budget:
+            return
+        largest = min(held, key=lambda owner: (-held[owner], owner))
+        own = [item for item in items if item.owner == largest]
+        if pools == ("sets",):
+            _drop(model, max(own, key=lambda item: (item.weigh(resource), item.name)), resource)
+        else:
+            _evict(model, min(own, key=lambda item: item.order))
+
+
+def _evict(model: Model, item: KeptItem) -> None:
+    kind, name = item.kind, item.name
+    if kind == _KEY:
+        (row,) = (row for row in model.keys if row[0] == name)
+        model.keys.remove(row)
+        tube = name.split("\n")[-1].rpartition("/")[0]
+        if row[1] < model.now_ms and tube.startswith("results;") and tube in model.tubes():
+            model.keys.append((name, model.now_ms, row[2], row[3]))
+            return
+    elif kind == _RESULT:
+        del model.finished[name]
+    elif kind == _VALUE:
+        job = model.jobs[name]
+        if job["value"][3]:
+            model.evicted_values.add((job["tube"], job["value"][0]))
+        model.remove(job, "value-evicted")
+        model.drop_unused_tubes()
+    elif kind == _TRACEBACK:
+        model.jobs[name] |= {"failures": [], "traceback": ""}
+    else:
+        del model.errors[name]
+    model.evicted[kind] += 1
+
+
+def _drop(model: Model, item: KeptItem, resource: str) -> None:
+    store, name = item.name
+    model.evicted[_SET] += 1
+    if not store:
+        model.parents[name]["lacked"] = resource
+        model.finished = {id: row for id, row in model.finished.items() if row[6] != name}
+        return
+    members = find_members(model)[store, name]
+    newest = max(members, key=lambda job: job["id"])
+    mark = [f"dropped {name}", item.owner, "", False]
+    new = newest["pri"], newest["ttr"], resource.encode()
+    model.store_value(store, mark, new, newest["deadline"] - model.now_ms)
+    for job in members:
+        model.remove(job, "value-evicted")
+    model.drop_unused_tubes()

@@ -1,0 +1,49 @@
+"""The sizes of the items of the reference model, in bytes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.lab.sim.model import tracking
+
+_LARGE_BODY = 512
+
+Model = Any  # avoids a circular import
+Job = dict[str, Any]
+
+
+def text_bytes(text: str) -> int:
+    return len(text) * (1 if text.isascii() else 4)
+
+
+def body_bytes(body: bytes) -> int:
+    return len(body) if len(body) < _LARGE_BODY else 120
+
+
+def large_bytes(body: bytes) -> int:
+    return len(body) if len(body) >= _LARGE_BODY else 0
+
+
+def details_bytes(headers: Any, time_limit_ms: int) -> int:
+    size = 200 + 220 * len(headers) + tracking.count_header_bytes(headers)
+    return size if headers or time_limit_ms else 0
+
+
+def value_bytes(key: str, body: bytes) -> int:
+    return 530 + len(key.encode()) + body_bytes(body)
+
+
+def count_error_bytes(errors: dict[int, str]) -> int:
+    return sum(160 + text_bytes(text) for text in errors.values())
+
+
+def count_failure_bytes(job: Job) -> int:
+    """Return the memory of the job's failed attempts and its traceback."""
+    if not job["failures"]:
+        return 0
+    size = 200 * (not job["headers"] and not job["time_limit"]) + text_bytes(job["traceback"])
+    return size + sum(220 + text_bytes(by) + text_bytes(why) for _, by, why in job["failures"])
+
+
+def find_values(model: Model) -> list[Job]:
+    return [job for job in model.jobs.values() if "value" in job]
