@@ -84,6 +84,16 @@ class Replication:
         ]
         return min(transfers, default=self._raft.log.last_index)
 
+    @property
+    def min_following_index(self) -> int:
+        """The lowest match index of the followers that keep up with the log, or its last index."""
+        indexes = [
+            progress.match_index
+            for peer, progress in self.progress.items()
+            if progress.state is ReplicationState.REPLICATE and self.is_active(peer)
+        ]
+        return min(indexes, default=self._raft.log.last_index)
+
     # -- sending ------------------------------------------------------------------------------
 
     def schedule_messages(self, nodes: Iterable[int]) -> None:

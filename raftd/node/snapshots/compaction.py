@@ -128,6 +128,8 @@ class Compaction:
         self._purge_to_latest_snapshot = False
         #: Index up to which the next purge removes the log.
         self._purge_index = raft.snapshot.index if raft.snapshot is not None else 0
+        #: The tick until which the rest of the last purge waits for a follower, or None.
+        self._purge_tick: int | None = None
         self._next_measure_tick = self._next_poll_tick = 0
         self._is_measuring = False
         self.check_disk_space()
@@ -167,7 +169,9 @@ class Compaction:
         if self._node.is_disk_full and not was_full:
             self._store.end_segment()
             self._purge(newest)
-        elif self._space.is_low and not was_low:
+        elif (self._space.is_low and not was_low) or (
+            self._purge_tick is not None and not self._awaits_follower(newest)
+        ):
             self._purge(newest)
         # The log takes priority over backups for disk space.
         if self._backups.expire(inf if self._space.is_low else self._raft.tick_count):
@@ -417,7 +421,22 @@ class Compaction:
             if self._purges_delayed <= MAX_DEFERRED_PURGES
             else purge_index
         )
+        if purge_index == newest.index and self._awaits_follower(newest):
+            assert self._raft.replication is not None
+            index = min(index, self._raft.replication.min_following_index)
+            self._purge_tick = self._purge_tick or self._raft.tick_count + self._raft.election_ticks
+        else:
+            self._purge_tick = None
         self._raft.compacted(newest, self._store.purge(min(index, self._raft.log.durable_index)))
+
+    def _awaits_follower(self, newest: Snapshot) -> bool:
+        """Return whether a purge waits for a follower that is only a few entries behind.
+
+        That follower would otherwise need the whole snapshot, for which it may have no room.
+        """
+        replication = self._raft.replication
+        is_behind = replication is not None and replication.min_following_index < newest.index
+        return is_behind and self._raft.tick_count < (self._purge_tick or inf)
 
     def _remove_older(self) -> None:
         self._is_removing = True
