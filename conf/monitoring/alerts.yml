@@ -92,9 +92,9 @@ groups:
         expr: sum without (kind) (increase(raftd_evictions_total[1h])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} evicts results or idempotency keys before they expire"
+          summary: "{{ $labels.instance }} evicts results, errors or idempotency keys early"
           description: >-
-            Add memory, or keep fewer results (see `raftd docs sizing memory`).
+            Add memory or disk space, or keep fewer results (see `raftd docs sizing limits`).
       - alert: RaftdMemoryNearLimit
         expr: >-
           (raftd_memory_bytes - raftd_kept_bytes or raftd_memory_bytes)

@@ -7,7 +7,7 @@ from random import Random
 
 from raftd.common.histogram import Histogram
 from raftd.errors import CorruptionError
-from raftd.jobs import released_clients
+from raftd.jobs.capacity import released_clients
 from raftd.jobs.capacity.memory_estimate import estimate_bytes
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level, load

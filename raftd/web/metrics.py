@@ -140,9 +140,9 @@ class NodeCollector(Collector):
         yield _gauge("raftd_disk_full", text, node.is_disk_full)
         text = "Estimated memory that the queue uses on this node."
         yield _gauge("raftd_memory_bytes", text, node.memory_bytes)
-        text = "Part of raftd_memory_bytes for results and idempotency keys that can be evicted."
+        text = "Part of raftd_memory_bytes for results, errors and keys, which can be evicted."
         yield _gauge("raftd_kept_bytes", text, node.machine.kept.size_bytes)
-        text = "Idempotency keys, results and framework values evicted before they expired."
+        text = "Keys, results, values, sets, tracebacks and errors evicted for lack of space."
         yield _counter("raftd_evictions", text, node.machine.kept.evicted, "kind")
         text = "1 while running tasks have used up their allowance of memory or disk space."
         yield _gauge("raftd_allowance_used_up", text, node.machine.space.is_exhausted)

@@ -209,8 +209,16 @@ def test_leader_sends_commit_index_immediately_for_waiting_clients():
     assert cluster.scheduler.seconds() - asked < HEARTBEAT_MS / 2000
 
 
-def test_idle_cluster_appends_no_entries():
+def settled():
+    """Return a new cluster that has applied the last entry of its startup, the disk limit."""
     cluster = started()
+    nodes = [cluster[node] for node in (1, 2, 3)]
+    assert cluster.run(2_000, lambda: all(node.machine.space.disk_limit_bytes for node in nodes))
+    return cluster
+
+
+def test_idle_cluster_appends_no_entries():
+    cluster = settled()
     before = cluster[cluster.leader].raft.log.last_index
     cluster.run(2_000)
     assert cluster[cluster.leader].raft.log.last_index == before
@@ -235,7 +243,7 @@ def test_settings_of_leader_apply_to_all_nodes():
 
 
 def test_invalid_payload_has_no_effect_on_any_node():
-    cluster = started()
+    cluster = settled()
     leader = cluster[cluster.leader]
     leader.raft.propose([(EntryKind.BATCH, b"\xc1junk"), (EntryKind.BATCH, b"")])
     leader.wake()

@@ -100,7 +100,7 @@ def _to_value(queue: Queue, job: Job, expires_ms: int, key: bytes, keeping: Keep
     keeper: Keeping | ResultSet = _share(keeping)
     if keeping.set_name:
         set_key = find_store(job.tube.name), keeping.set_name
-        keeper = queue.sets.open(set_key, keeping.owner or "")
+        keeper = queue.sets.get_or_create(set_key, keeping.owner or "")
     return Value(*fields, JobState.DELAYED, expires_ms, key=key, keeper=keeper)
 
 

@@ -14,7 +14,6 @@ from math import inf
 
 from msgspec.structs import replace
 
-from raftd.jobs import released_clients
 from raftd.jobs.auth import permissions, quotas
 from raftd.jobs.auth.users import User
 from raftd.jobs.capacity import (
@@ -23,6 +22,7 @@ from raftd.jobs.capacity import (
     kept_data_removal,
     memory_and_disk_limits,
     memory_estimate,
+    released_clients,
     sizes,
 )
 from raftd.jobs.capacity.framework_results import MAX_LIFETIME_MS

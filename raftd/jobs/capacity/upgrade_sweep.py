@@ -10,12 +10,12 @@ ended, no unique key counts, so that all nodes admit the same puts.
 
 from __future__ import annotations
 
-from raftd.jobs import released_clients
 from raftd.jobs.capacity import (
     framework_results,
     memory_and_disk_limits,
     memory_estimate,
     old_levels,
+    released_clients,
 )
 from raftd.jobs.model.job import Job, Keeping, Value
 from raftd.jobs.policies import unique_keys

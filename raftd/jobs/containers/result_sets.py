@@ -46,7 +46,7 @@ class ResultSets:
         #: pay for these tubes.
         self.tubes: dict[str, dict[SetKey, int]] = {}
 
-    def open(self, key: SetKey, owner: str) -> ResultSet:
+    def get_or_create(self, key: SetKey, owner: str) -> ResultSet:
         """Return a set, which is created for `owner` if necessary. The caller must add a member."""
         found = self.by_key.get(key)
         if found is None:

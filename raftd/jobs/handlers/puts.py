@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import groupby
 from operator import attrgetter
 
-from raftd.jobs import placement, released_clients
+from raftd.jobs import placement
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.capacity import admission, old_levels, request_costs
+from raftd.jobs.capacity import admission, old_levels, released_clients, request_costs
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.handlers import parent_closing, unique_puts

@@ -10,13 +10,13 @@ from collections.abc import Callable
 
 from raftd.jobs import placement, reservations
 from raftd.jobs.auth import audit
+from raftd.jobs.capacity.released_clients import is_chord_tube
 from raftd.jobs.handlers import job_operations
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import overflow_and_dead_letters, records, unique_keys
-from raftd.jobs.released_clients import is_chord_tube
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.jobs import placement, released_clients, reservations
+from raftd.jobs import placement, reservations
 from raftd.jobs.auth import permissions
-from raftd.jobs.capacity import admission, framework_results, old_levels
+from raftd.jobs.capacity import admission, framework_results, old_levels, released_clients
 from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.model.job import Job, JobState, Keeping

@@ -75,7 +75,7 @@ class FinishedJobs:
         self.bytes += len(job.result)
         if job.parent:
             size_bytes = sizes.PINNED_RESULT + len(job.result)
-            self._sets.add(self._sets.open(("", job.parent), set_owner), id, size_bytes)
+            self._sets.add(self._sets.get_or_create(("", job.parent), set_owner), id, size_bytes)
             self.pinned_bytes += size_bytes
         else:
             self.expiring.add((job.until_ms, id))

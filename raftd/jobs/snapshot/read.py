@@ -298,7 +298,7 @@ class Loader:
                 machine.values.unconverted = piece.unconverted
             case p.SetsPiece():
                 for tube, set_name, owner, is_dropped in piece.rows:
-                    result_set = machine.sets.open((tube, set_name), self._share(owner))
+                    result_set = machine.sets.get_or_create((tube, set_name), self._share(owner))
                     if is_dropped:
                         machine.sets.drop(result_set)
             case p.ValuesPiece():

@@ -14,7 +14,7 @@ from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 SUFFICIENT_FRACTION = SUFFICIENT_PERCENT / 100
 #: Minimum number of ticks between two log messages about evictions (one minute).
 _EVICTION_NOTE_TICKS = 60_000 // TICK_MS
-_MANUAL = "see `raftd docs sizing memory`"
+_MANUAL = "see `raftd docs sizing limits`"
 
 
 def is_near_limit(used_bytes: int, limit_bytes: int, was_low: bool) -> bool:
@@ -97,8 +97,8 @@ class MemoryMonitor:
         total, tick = sum(self._node.machine.kept.evicted.values()), self._node.raft.tick_count
         if total > self._logged_evictions and tick >= self._eviction_note_tick:
             text = (
-                f"evicted {total - self._logged_evictions:,} results and idempotency keys before "
-                f"they expired: raise max_memory_bytes, or keep fewer results ({_MANUAL})"
+                f"evicted {total - self._logged_evictions:,} results, errors and idempotency keys "
+                f"early: add memory or disk space, or keep fewer results ({_MANUAL})"
             )
             self._on_note(Note(text, is_warning=True))
             self._logged_evictions, self._eviction_note_tick = total, tick + _EVICTION_NOTE_TICKS

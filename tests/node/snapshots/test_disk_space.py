@@ -261,6 +261,35 @@ def test_puts_resume_after_deletes_alone(count):
     assert not cluster.failures
 
 
+def test_low_leader_keeps_the_entries_that_a_follower_is_about_to_store():
+    cluster = on_disks_of(2_000 * KILO)
+    leader, node = cluster[cluster.leader], follower(cluster)
+    client = Client(cluster, cluster.leader)
+    cluster.run(500)
+    cluster.partition({1, 2, 3} - {node}, {node})
+    cluster.disks[cluster.leader].capacity = 150 * KILO
+    for _ in range(14):
+        client.put(b"x" * 5_000)
+        cluster.run(5)
+    assert cluster.run(100, lambda: leader.raft.snapshot is not None)
+    cluster.run(20)
+    assert leader.raft.log.offset <= cluster[node].raft.log.last_index
+    cluster.heal()
+    assert cluster.run(1_000, lambda: leader.raft.log.offset > 0)
+
+
+def test_disk_limit_is_that_of_a_majority_and_does_not_depend_on_the_queue():
+    cluster = on_disks_of(4_000 * KILO)
+    cluster.disks[1].capacity, cluster.disks[2].capacity = 1_000 * KILO, 2_000 * KILO
+    cluster.run(3_000)
+    space = cluster[cluster.leader].machine.space
+    limit_bytes = space.disk_limit_bytes
+    assert limit_bytes == pytest.approx((2_000 * KILO - 2 * SEGMENT) / 3, rel=0.05)
+    put_until_refused(cluster, 100)
+    cluster.run(3_000)
+    assert space.disk_limit_bytes == limit_bytes
+
+
 @pytest.mark.parametrize("size", [1_600, 1_800, 2_100, 2_500])
 def test_snapshot_on_low_disk_does_not_fill_it(size):
     cluster = on_disks_of(size * KILO)
