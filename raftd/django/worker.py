@@ -14,13 +14,14 @@ from typing import Any
 from asgiref.sync import async_to_sync
 from django.db import close_old_connections, reset_queries
 
-from raftd.client import Job, JobInfo, NotAuthorized, RaftdError
+from raftd.client import Job, JobInfo, NotAuthorized
+from raftd.client.brokers.policy_reader import read_policy
 from raftd.client.calls.puts import mark_puts
 from raftd.django.api import Task, normalize_json, signals
 from raftd.django.task import RaftdTaskContext
 from raftd.django.task_results import TaskCall, TaskRecord, decode, encode
 from raftd.work import Bury, Snooze
-from raftd.work.bridge import BridgedJob
+from raftd.work.bridge import BridgedJob, run_blocking
 
 #: Whether the failure that Django is about to log is only a warning. Django mails errors to ADMINS.
 _is_warning: ContextVar[bool] = ContextVar("raftd_is_warning", default=False)
@@ -88,13 +89,10 @@ def _needs_report(job: Job, error: BaseException) -> bool:
     """Return whether a failure is final, or is the first of a task whose attempts have no limit."""
     if isinstance(error, Bury):
         return True
-    try:
-        found = job._client.policy(job.tube)
-    except RaftdError:
-        found = None
-    if found is None or found.policy.max_attempts is None:
+    policy = run_blocking(read_policy(job._client, job.tube))
+    if policy is None or policy.max_attempts is None:
         return job.attempts == 0
-    return job.attempts + 1 >= found.policy.max_attempts
+    return job.attempts + 1 >= policy.max_attempts
 
 
 def _peek(job: Job) -> JobInfo | None:

@@ -15,7 +15,6 @@ from raftd.testing.fake_jobs import OUTCOMES
 from raftd.work.bridge import run_blocking
 from raftd.work.options import is_async
 from raftd.work.outcome import Attempt, OutcomeName
-from raftd.work.policy_reader import PolicyReader
 from raftd.work.reserving.burst import Burst
 
 
@@ -72,7 +71,7 @@ async def run_async_jobs(
     """Run jobs as `run_jobs` does, in the running event loop."""
     runs: dict[int, JobRun] = {}
     with Client(url) as client:
-        burst = Burst(client, [tube], PolicyReader(client), trusts_others=False)
+        burst = Burst(client, [tube], trusts_others=False)
         while (job := await burst.reserve()) is not None:
             if job.id in runs:
                 burst.set_aside(job)  # closing the client releases it

@@ -14,6 +14,7 @@ from typing import Any
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.errors import RaftdError
 from raftd.work.executor import AttemptExecutor, current_attempt
+from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import (
     REPORT_TIMEOUT_S,
@@ -24,7 +25,6 @@ from raftd.work.options import (
     log,
 )
 from raftd.work.outcome import Attempt
-from raftd.work.policy_reader import PolicyReader
 from raftd.work.recycling import Recycling
 from raftd.work.reserving.burst import Burst
 from raftd.work.reserving.prefetch import Prefetcher
@@ -54,7 +54,7 @@ class Tasks:
         self._recycling = Recycling(options, heartbeat)
         self._stop_reserving: Callable[[], None] = lambda: None
         self._client = AsyncClient(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
-        self.policies = PolicyReader(self._client)
+        self._failure_log = FailureLog(self._client)
         self._prefetcher: Prefetcher | None = None
         self._abandoned = AbandonedCalls()
         self._executor = AttemptExecutor()
@@ -154,7 +154,7 @@ class Tasks:
     async def _reserve_jobs(self, functions: Mapping[str, JobFunction]) -> None:
         options = self._options
         if options.is_burst:
-            burst = Burst(self._client, options.tubes, self.policies)
+            burst = Burst(self._client, options.tubes)
             reserve, self._stop_reserving = burst.reserve, burst.stop
         else:
             jobs = self._client.jobs(
@@ -221,7 +221,7 @@ class Tasks:
             attempt.warn("released because the worker is stopping")
             raise
         if attempt.log_outcome(problem, self._options.log_tracebacks):
-            await self.policies.log_consequences([attempt])
+            await self._failure_log.log_consequences([attempt])
 
     async def _job_interrupted(self, job: AsyncJob, attempt: Attempt) -> None:
         if job.lost:

@@ -14,10 +14,10 @@ from queue import Empty, SimpleQueue
 from raftd.client.blocking import Client, Job
 from raftd.errors import RaftdError
 from raftd.work.bridge import run_blocking
+from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
 from raftd.work.outcome import Attempt
-from raftd.work.policy_reader import PolicyReader
 from raftd.work.recycling import Recycling
 from raftd.work.reserving.burst import Burst
 from raftd.work.reserving.prefetch import Prefetcher
@@ -60,7 +60,7 @@ class Threads:
         self._async_tubes = {tube for tube, function in functions.items() if is_async(function)}
         self._loop = asyncio.new_event_loop() if self._async_tubes else None
         self._client = Client(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
-        self._policies = PolicyReader(self._client)
+        self._failure_log = FailureLog(self._client)
         #: Waits for the next job, and returns None when the worker stops.
         self._reserve: Callable[[], Job | None] = lambda: None
         self._stop_reserving: Callable[[], None] = lambda: None
@@ -129,7 +129,7 @@ class Threads:
             if options.adapts_prefetch:
                 self._prefetcher = Prefetcher(self._client, jobs._subscription)
             return jobs.stop
-        burst, lock = Burst(self._client, options.tubes, self._policies), threading.Lock()
+        burst, lock = Burst(self._client, options.tubes), threading.Lock()
 
         def reserve() -> Job | None:
             with lock:
@@ -223,7 +223,7 @@ class Threads:
         """Read policies in this thread, because the main thread must not wait for the cluster."""
         while True:
             batch = [self._failures.get() for _ in range(max(1, self._failures.qsize()))]
-            run_blocking(self._policies.log_consequences(filter(None, batch)))
+            run_blocking(self._failure_log.log_consequences(filter(None, batch)))
             if batch[-1] is None:
                 return
 

@@ -6,13 +6,12 @@ The cluster then considers the job done, so its tube's order and concurrency lim
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from math import inf
 from time import monotonic
 
-from raftd.client.calls import tubes as tube_calls
+from raftd.client.brokers.policy_reader import request_policy
 from raftd.client.drivers.base import Driver
-from raftd.client.errors import RaftdError
+from raftd.wire.policy_document import PolicyDocument
 
 log = logging.getLogger("raftd.client")
 
@@ -33,17 +32,14 @@ class EarlyAckWarning:
         if monotonic() < self._next_check_s.get(tube, -inf):
             return
         self._next_check_s[tube] = monotonic() + _CHECK_INTERVAL_S
-        call = tube_calls.policy(tube)
 
-        def policy_received(reply: object) -> None:
-            with suppress(RaftdError):
-                found = call.parse(reply)
-                if limits := [name for name in _LIMITS if found and getattr(found.policy, name)]:
-                    self._next_check_s[tube] = inf
-                    log.warning(
-                        "the policy of tube %s (%s) does not apply to tasks that are acknowledged "
-                        "before they run; %s",
-                        *(tube, ", ".join(limits), self._remedy),
-                    )
+        def policy_received(policy: PolicyDocument | None) -> None:
+            if limits := [name for name in _LIMITS if policy and getattr(policy, name)]:
+                self._next_check_s[tube] = inf
+                log.warning(
+                    "the policy of tube %s (%s) does not apply to tasks that are acknowledged "
+                    "before they run; %s",
+                    *(tube, ", ".join(limits), self._remedy),
+                )
 
-        client._submit(call, policy_received)
+        request_policy(client, tube, policy_received)

@@ -14,12 +14,12 @@ from typing import cast
 from msgspec.structs import asdict
 
 from raftd.client.asynchronous import AsyncJob
+from raftd.client.brokers.policy_reader import read_policy
 from raftd.client.calls.tracing import current_headers
 from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
 from raftd.work.commands.guard import Guard
 from raftd.work.commands.process_trees import MARKER, ProcessTree
 from raftd.work.outcome import CommandFailed
-from raftd.work.policy_reader import PolicyReader
 from raftd.work.signals import signal_name
 
 #: Seconds between SIGTERM and SIGKILL when a reservation expires or the worker shuts down.
@@ -36,13 +36,12 @@ _STDOUT = 1
 class CommandRunner:
     """A function for `Tasks` that runs the command `argv`, and returns its standard output."""
 
-    def __init__(self, argv: list[str], policies: PolicyReader) -> None:
+    def __init__(self, argv: list[str]) -> None:
         self._argv = argv
-        self._policies = policies
         self._guard = Guard()
 
     async def __call__(self, job: AsyncJob) -> bytes | None:
-        policy = await self._policies.read(job.tube)
+        policy = await read_policy(job._client, job.tube)
         may_retain = policy is None or policy.retain_s is not None
         with self._guard.watch() as tree:
             process = await self._run(job, tree, may_retain)

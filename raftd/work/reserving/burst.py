@@ -6,18 +6,18 @@ tubes. It waits neither for a delay nor for an operator, even indirectly.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Container, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Any
 
 from raftd.client import AsyncClient, Children, Client, GroupStats, JobInfo, Refused, Stats
+from raftd.client.brokers.policy_reader import find_unreadable, read_policy
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.base import Call, Cursor, Page, T
 from raftd.limits import MAX_GROUPS_LISTED
 from raftd.work.bridge import resolve
 from raftd.work.options import log
-from raftd.work.policy_reader import PolicyReader
 
 #: Number of a parent's pending children in one tube that are examined.
 _MAX_CHILDREN = 100
@@ -37,10 +37,11 @@ class DependentJobs:
         #: The job that the last call has found, so that the next call needs no search.
         self._awaited: JobInfo | None = None
 
-    async def find_expected(self, unreadable: Container[str] = ()) -> str:
+    async def find_expected(self) -> str:
         """Describe a job or group that can still become available, or return ""."""
         if self._awaited is not None and await self._is_still_expected(self._awaited):
             return _describe(self._awaited)
+        unreadable = find_unreadable(self._client)
         for tube in [tube for tube in self._tubes if tube not in unreadable]:
             try:
                 if description := await self._find_in(tube):
@@ -147,12 +148,10 @@ class Burst:
         self,
         client: Client | AsyncClient,
         tubes: Sequence[str],
-        policies: PolicyReader,
         trusts_others: bool = True,
     ) -> None:
         self._client = client
         self._tubes = tubes
-        self._policies = policies
         self._running: list[Any] = []
         self._dependents = DependentJobs(client, tubes, trusts_others)
         self._has_ended = False
@@ -175,7 +174,7 @@ class Burst:
                 self.stop()
             elif self._running or await self._is_rate_limited():
                 timeout_s = _RESERVE_TIMEOUT_S
-            elif expected := await self._dependents.find_expected(self._policies.unreadable):
+            elif expected := await self._dependents.find_expected():
                 if timeout_s and expected != logged:
                     log.info("waiting for %s", logged := expected)
                 timeout_s = min(max(_RESERVE_TIMEOUT_S, 2 * timeout_s), _MAX_RESERVE_TIMEOUT_S)
@@ -193,7 +192,7 @@ class Burst:
     async def _is_rate_limited(self) -> bool:
         """Return whether a ready job waits only for the rate limit of its tube."""
         for tube in self._tubes:
-            policy = await self._policies.read(tube)
+            policy = await read_policy(self._client, tube)
             if policy is None or not policy.rate:
                 continue
             stats = await resolve(self._client.stats(tube))

@@ -12,11 +12,9 @@ from __future__ import annotations
 from functools import partial
 from math import inf
 
-from raftd.client import AsyncClient, Client, NotAuthorized, PolicyDocument, TubePolicy
-from raftd.client.calls import tubes as tube_calls
-from raftd.client.calls.base import Call
+from raftd.client import AsyncClient, Client, PolicyDocument
+from raftd.client.brokers.policy_reader import request_policy
 from raftd.client.core.reservations import Reservation, Subscription
-from raftd.errors import RaftdError
 from raftd.limits import MAX_CREDIT
 from raftd.work.outcome import Attempt
 
@@ -169,19 +167,12 @@ class _TubeLimits:
             self._next_read_s = now_s + self._interval_s
             self._pending_reads = len(self._tubes)
             for tube in self._tubes:
-                call = tube_calls.policy(tube)
-                self._client._submit(call, partial(self._policy_received, tube, call))
+                request_policy(self._client, tube, partial(self._policy_received, tube))
         return bool(self._limited)
 
-    def _policy_received(self, tube: str, call: Call[TubePolicy | None], reply: object) -> None:
+    def _policy_received(self, tube: str, policy: PolicyDocument | None) -> None:
         self._pending_reads -= 1
-        self._limited.add(tube)
-        try:
-            found = call.parse(reply)
-        except NotAuthorized:
-            self._next_read_s = inf  # the node logs each rejected request
-        except RaftdError:
-            pass
+        if policy is not None and allows_prefetching(policy):
+            self._limited.discard(tube)
         else:
-            if found is None or allows_prefetching(found.policy):
-                self._limited.remove(tube)
+            self._limited.add(tube)

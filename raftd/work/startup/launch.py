@@ -147,7 +147,7 @@ def _run(
 
     tasks = Tasks(options, heartbeat)
     if argv:
-        functions = dict.fromkeys(options.tubes, CommandRunner(argv, tasks.policies))
+        functions = dict.fromkeys(options.tubes, CommandRunner(argv))
     with asyncio.Runner() as runner:
         return end(runner.run(tasks.run(functions)), tasks.has_stuck_calls)
 

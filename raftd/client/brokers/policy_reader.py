@@ -1,0 +1,69 @@
+"""Read the policies of a worker's tubes, if its user has the permission.
+
+The policy of a tube that has none is empty. A policy that cannot be read is None.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from inspect import isawaitable
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from raftd.client.calls import tubes as tube_calls
+from raftd.client.core.core import Core
+from raftd.client.drivers.base import Driver
+from raftd.client.errors import NotAuthorized, RaftdError
+from raftd.wire.policy_document import PolicyDocument, TubePolicy
+
+if TYPE_CHECKING:
+    from raftd.client import AsyncClient, Client
+
+#: The tubes that each client does not read again, because the node logs each rejected request.
+_unreadable: WeakKeyDictionary[Core, set[str]] = WeakKeyDictionary()
+
+
+def find_unreadable(client: Driver) -> set[str]:
+    """Return the tubes for which the client is known to lack the read right."""
+    return _unreadable.setdefault(client.core, set())
+
+
+async def read_policy(client: Client | AsyncClient, tube: str) -> PolicyDocument | None:
+    """Return the policy of a tube. With the blocking client, the coroutine never suspends."""
+    if tube in find_unreadable(client):
+        return None
+    try:
+        found: Any = client.policy(tube)
+        found = await found if isawaitable(found) else found
+    except RaftdError as error:
+        found = error
+    return _to_policy(client, tube, found)
+
+
+def request_policy(
+    client: Driver, tube: str, on_read: Callable[[PolicyDocument | None], None]
+) -> None:
+    """Read the policy of a tube in the background. `on_read` must not block."""
+    call = tube_calls.policy(tube)
+
+    def reply_received(reply: object) -> None:
+        try:
+            found: TubePolicy | RaftdError | None = call.parse(reply)
+        except RaftdError as error:
+            found = error
+        on_read(_to_policy(client, tube, found))
+
+    if tube in find_unreadable(client):
+        on_read(None)
+    else:
+        client._submit(call, reply_received)
+
+
+def _to_policy(
+    client: Driver, tube: str, found: TubePolicy | RaftdError | None
+) -> PolicyDocument | None:
+    if isinstance(found, NotAuthorized):
+        find_unreadable(client).add(tube)
+    if isinstance(found, RaftdError):
+        return None
+    return PolicyDocument() if found is None else found.policy
