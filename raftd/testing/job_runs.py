@@ -84,7 +84,7 @@ async def run_async_jobs(
 async def _run_job(job: _ObservedJob, handler: Callable[[Any], Any], raise_errors: bool) -> JobRun:
     attempt = Attempt(job)
     if is_async(handler):
-        await asyncio.create_task(attempt.call_bridged(handler))  # a task that can be cancelled
+        await attempt.call_bridged(handler)
     else:
         attempt.call(handler)
     attempt.conclude(retry_delay_s=0)

@@ -16,9 +16,10 @@ Invariants:
 
 - A job is deleted only after its function has returned, unless the function deletes it. If the
   outcome cannot be reported, the job may run again.
-- An unexpected exception in the function fails the job, but does not stop the worker.
+- An unexpected exception in the function or its tasks fails that job once, and affects no other
+  job. This includes SystemExit, and a cancellation that the worker has not requested.
 - A return value that cannot be stored does not fail the job.
-- A stopping worker releases unfinished jobs without counting a failed attempt.
+- Only a stopping worker releases unfinished jobs without counting a failed attempt.
 
 Read `options.py` and `outcome.py`, then `thread_worker.py` or `async_worker.py`, which run ordinary
 and `async def` functions, and `stuck_calls.py` for functions that do not return. `commands/` runs a

@@ -13,7 +13,8 @@ from typing import Any
 
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.errors import RaftdError
-from raftd.work.executor import AttemptExecutor, current_attempt
+from raftd.work.event_loop import start_own_task
+from raftd.work.executor import AttemptExecutor
 from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import (
@@ -59,9 +60,12 @@ class Tasks:
         self._abandoned = AbandonedCalls()
         self._executor = AttemptExecutor()
         self._slots = asyncio.Semaphore(options.concurrency)
+        #: The tasks that wait for functions and report their outcomes.
         self._tasks: set[asyncio.Task[None]] = set()
-        #: Attempts whose function has neither returned nor been abandoned.
-        self._calls: set[Attempt] = set()
+        #: Whether the grace period is over, and the worker has cancelled its tasks.
+        self._has_cancelled = False
+        #: Attempts whose function has neither returned nor been abandoned, and their `_tasks`.
+        self._calls: dict[Attempt, asyncio.Task[None]] = {}
         #: Set by the first signal, or when too many calls have been abandoned.
         self._stopping = asyncio.Event()
         self._second_signal = asyncio.Event()
@@ -83,16 +87,17 @@ class Tasks:
         threading.Thread(target=self._watch_loop, args=(loop,), daemon=True).start()
         self._options.log_start()
         async with self._client:
-            reserving = loop.create_task(self._reserve_jobs(functions))
-            stopping = loop.create_task(self._stopping.wait())
+            reserving = start_own_task(loop, self._reserve_jobs(functions))
+            stopping = start_own_task(loop, self._stopping.wait())
             await asyncio.wait({reserving, stopping}, return_when=asyncio.FIRST_COMPLETED)
+            stopping.cancel()
             reserving.cancel()
             with suppress(asyncio.CancelledError):
                 await reserving
             self._options.log_stop(len(self._tasks))
-            second_signal = loop.create_task(self._second_signal.wait())
+            second_signal = start_own_task(loop, self._second_signal.wait())
             await self._wait_for_tasks(self._options.grace_s, second_signal)
-            status = self._exit_status()
+            status, self._has_cancelled = self._exit_status(), True
             for task in self._tasks:
                 task.cancel("the worker is stopping")
             await self._wait_for_tasks(
@@ -101,6 +106,7 @@ class Tasks:
             for task in self._tasks:  # kill commands that ignored SIGTERM
                 task.cancel("the worker is stopping")
             await self._wait_for_tasks(_FORCED_EXIT_TIMEOUT_S)
+            second_signal.cancel()
         return status
 
     def _exit_status(self) -> int:
@@ -182,30 +188,28 @@ class Tasks:
             )
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(coroutine)
+        task = start_own_task(asyncio.get_running_loop(), coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _run_job(self, job: AsyncJob, function: JobFunction) -> None:
-        attempt = Attempt(job)
-        current_attempt.set(attempt)
-        self._calls.add(attempt)
+        attempt, task = Attempt(job), asyncio.current_task()
+        assert task is not None
+        self._calls[attempt] = task
         self._heartbeat.call_started(attempt)
         await attempt.call_async(function, job, self._stop_call)
         if attempt not in self._calls:
             return  # abandoned
         self._call_ended(attempt)
-        task = asyncio.current_task()
-        assert task is not None
         # The function may have replaced the CancelledError with another exception.
-        is_interrupted = attempt.error is not None and task.cancelling() > 0
+        is_interrupted = attempt.error is not None and (self._has_cancelled or job.lost)
         if is_interrupted and not (job.cancelled or job.timed_out):
             await self._job_interrupted(job, attempt)
         else:
             await self._report(attempt, has_returned=True)
 
     def _call_ended(self, attempt: Attempt) -> None:
-        self._calls.remove(attempt)
+        del self._calls[attempt]
         self._heartbeat.call_ended(attempt)
         if self._prefetcher is not None:
             self._prefetcher.job_ended(attempt)
@@ -244,8 +248,8 @@ class Tasks:
         for thread in self._executor.find_threads(attempt):
             self._abandoned.add(thread, description, partial(self._executor.runs, thread, attempt))
         if (task := attempt.task) is not None and attempt in self._calls:
+            self._tasks.discard(self._calls[attempt])
             self._call_ended(attempt)
-            self._tasks.discard(task)
             self._abandoned.add(task, description, lambda: not task.done())
             self._start_task(self._report(attempt, has_returned=False))
         if self._abandoned.is_full:

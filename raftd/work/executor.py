@@ -6,16 +6,14 @@ import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from raftd.work.outcome import Attempt
+from raftd.client.asynchronous import AsyncJob
+from raftd.client.brokers.follow_ups import current_attempt
+from raftd.work.outcome import Attempt, FunctionAttempt
 from raftd.work.stuck_calls import MAX_ABANDONED
 
 T = TypeVar("T")
-
-#: The attempt that the current task, or the task that has created it, works on.
-current_attempt: ContextVar[Attempt | None] = ContextVar("current_attempt", default=None)
 
 
 class AttemptExecutor(ThreadPoolExecutor):
@@ -24,29 +22,29 @@ class AttemptExecutor(ThreadPoolExecutor):
     def __init__(self) -> None:
         default_size = min(32, (os.cpu_count() or 1) + 4)
         super().__init__(default_size + MAX_ABANDONED, thread_name_prefix="asyncio")
-        self._attempts: dict[threading.Thread, Attempt | None] = {}
+        self._jobs: dict[threading.Thread, AsyncJob | None] = {}
 
     @property
     def has_interrupted_calls(self) -> bool:
         """Whether a thread still works on a job that was lost or cancelled."""
-        attempts = filter(None, self._attempts.copy().values())
-        return any(attempt.job.lost or attempt.job.cancelled for attempt in attempts)
+        return any(job.lost or job.cancelled for job in self._jobs.copy().values() if job)
 
     def submit(self, function: Callable[..., T], /, *arguments: Any, **named: Any) -> Future[T]:
         attempt = current_attempt.get()
+        job = attempt.job if isinstance(attempt, FunctionAttempt) else None
 
         def call() -> T:
-            self._attempts[threading.current_thread()] = attempt
+            self._jobs[threading.current_thread()] = job
             try:
                 return function(*arguments, **named)
             finally:
-                del self._attempts[threading.current_thread()]
+                del self._jobs[threading.current_thread()]
 
         return super().submit(call)
 
     def find_threads(self, attempt: Attempt) -> list[threading.Thread]:
         """Return the threads that are running a call for `attempt`."""
-        return [thread for thread in self._attempts.copy() if self.runs(thread, attempt)]
+        return [thread for thread in self._jobs.copy() if self.runs(thread, attempt)]
 
     def runs(self, thread: threading.Thread, attempt: Attempt) -> bool:
-        return self._attempts.get(thread) is attempt
+        return self._jobs.get(thread) is attempt.job

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import contextmanager, suppress
 from random import SystemRandom
 from typing import Any, Literal
 
 import msgspec
 
 from raftd.client.asynchronous import AsyncJob
+from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt
 from raftd.client.calls import arguments
 from raftd.client.calls.puts import mark_puts
 from raftd.client.calls.tracing import ProcessSpan
@@ -62,6 +63,18 @@ class AttemptOutcome(msgspec.Struct, frozen=True):
     unless_backoff: bool = False
 
 
+class FunctionAttempt(TaskAttempt):
+    """The value of `current_attempt` in the function for `job`, and in the tasks that it starts."""
+
+    def __init__(self, job: Any) -> None:
+        super().__init__()
+        self.job = job
+
+    def waits_after(self, error: RaftdError) -> bool:
+        """Return False: unlike a framework, the worker fails a job whose publish has failed."""
+        return False
+
+
 class Attempt:
     """A single execution of the worker function for a Job or an AsyncJob.
 
@@ -105,7 +118,7 @@ class Attempt:
 
     def call(self, function: JobFunction) -> None:
         try:
-            with ProcessSpan(self.job), mark_puts(as_follow_ups=True):
+            with _function_context(self.job):
                 self.value = _check_value(function(self.job))
         except BaseException as error:  # sys.exit() must fail the job, not stop the worker
             self.error = remove_own_frames(error)
@@ -113,25 +126,41 @@ class Attempt:
     async def call_async(
         self, function: JobFunction, job: AsyncJob, on_stop: Callable[[Attempt], None]
     ) -> None:
-        """Await `function(job)`. Call `on_stop` if the job is lost or cancelled in the meantime."""
-        self.task = asyncio.current_task()
+        """Await `function(job)`. Call `on_stop` if the job is lost or cancelled in the meantime.
+
+        The function has a task of its own, so a cancellation that it causes never reaches the
+        caller. Cancelling the caller cancels the function.
+        """
         running: Attempt | None = self
+        has_begun = False
 
         def stop() -> None:
             if running is not None:
                 on_stop(running)
 
+        async def call() -> None:
+            nonlocal running, has_begun
+            has_begun = True
+            try:
+                job.on_lost(stop)
+                job.on_cancelled(stop)
+                if job.lost or job.cancelled:
+                    await asyncio.sleep(0)  # receive the cancellation before the function begins
+                with _function_context(job):
+                    self.value = await function(job)
+            except BaseException as error:  # as in `call`
+                self.error = remove_own_frames(error)
+            finally:
+                running = None  # the job's callbacks must not keep a reference cycle
+
+        self.task = asyncio.create_task(call())
         try:
-            job.on_lost(stop)
-            job.on_cancelled(stop)
-            if job.lost or job.cancelled:
-                await asyncio.sleep(0)  # receive the cancellation before the function begins
-            with ProcessSpan(job), mark_puts(as_follow_ups=True):
-                self.value = await function(job)
-        except BaseException as error:  # as in `call`
-            self.error = remove_own_frames(error)
+            await self.task
+        except asyncio.CancelledError as error:  # it arrived before or after the function
+            if not has_begun:
+                self.error = remove_own_frames(error)
         finally:
-            self.task = running = None  # the job's callbacks must not keep a reference cycle
+            self.task = None
 
     async def call_bridged(self, function: JobFunction) -> None:
         """Run `call_async` for a job of the blocking client, and cancel it when the job stops."""
@@ -302,6 +331,16 @@ class Attempt:
         text = describe_error(detail)
         reason = f": {printable(text)}" if text else ""
         return f"job {job.id} in tube {job.tube}: {event}, {self.duration_s:.3f} s{attempt}{reason}"
+
+
+@contextmanager
+def _function_context(job: Any) -> Iterator[None]:
+    previous = current_attempt.set(FunctionAttempt(job))
+    try:
+        with ProcessSpan(job), mark_puts(as_follow_ups=True):
+            yield
+    finally:
+        current_attempt.reset(previous)
 
 
 def _check_value(value: object) -> object:

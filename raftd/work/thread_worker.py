@@ -14,6 +14,7 @@ from queue import Empty, SimpleQueue
 from raftd.client.blocking import Client, Job
 from raftd.errors import RaftdError
 from raftd.work.bridge import run_blocking
+from raftd.work.event_loop import call_in_loop, run_loop
 from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
@@ -101,7 +102,7 @@ class Threads:
         options.log_start()
         failure_logger = _start_daemon(self._log_consequences)
         if self._loop is not None:
-            _start_daemon(self._loop.run_forever)
+            _start_daemon(partial(run_loop, self._loop, asyncio.sleep(inf)))
         try:
             self._stop_reserving = self._start_reserving()
             for _ in range(options.concurrency):
@@ -255,7 +256,7 @@ class Threads:
         self._heartbeat.call_started(attempt)
         self._calls[attempt] = threading.current_thread()
         if self._loop is not None and job.tube in self._async_tubes:
-            asyncio.run_coroutine_threadsafe(attempt.call_bridged(function), self._loop).result()
+            call_in_loop(self._loop, attempt.call_bridged(function))
         else:
             attempt.call(function)
         if self._calls.pop(attempt, None) is None:

@@ -121,9 +121,32 @@ def odd(verb):
         with multiprocessing.get_context("fork").Pool(2) as pool:
             assert pool.map(abs, [-1, -2]) == [1, 2]
 
+async def throw(error):
+    raise error
+
+async def end_badly(verb):
+    if verb == "task-group":
+        async with asyncio.TaskGroup() as group:
+            group.create_task(throw(ValueError("down")))
+    if verb == "nested-exit":
+        await asyncio.gather(throw(SystemExit(2)))
+    if verb == "nested-interrupt":
+        await asyncio.create_task(throw(KeyboardInterrupt()))
+    if verb in ("self-cancel", "late-cancel"):
+        asyncio.current_task().cancel()
+    if verb == "self-cancel":
+        await asyncio.sleep(600)
+    if verb == "stop-loop":
+        asyncio.get_running_loop().stop()
+    if verb == "cancel-all":
+        for task in asyncio.all_tasks():
+            task.cancel()
+        await asyncio.sleep(600)
+
 async def work_async(job):
     note("begun " + job.text)
     odd(job.text)
+    await end_badly(job.text)
     if job.text == "thread":
         await asyncio.to_thread(time.sleep, 600)
     if job.text == "convert":

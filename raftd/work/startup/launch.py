@@ -144,12 +144,13 @@ def _run(
 
     from raftd.work.async_worker import Tasks
     from raftd.work.commands.runner import CommandRunner
+    from raftd.work.event_loop import run_loop
 
     tasks = Tasks(options, heartbeat)
     if argv:
         functions = dict.fromkeys(options.tubes, CommandRunner(argv))
     with asyncio.Runner() as runner:
-        return end(runner.run(tasks.run(functions)), tasks.has_stuck_calls)
+        return end(run_loop(runner.get_loop(), tasks.run(functions)), tasks.has_stuck_calls)
 
 
 def _parse_command(text: str) -> list[str]:

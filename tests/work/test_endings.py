@@ -1,0 +1,42 @@
+"""However a function ends, only its own job is affected."""
+
+from __future__ import annotations
+
+import pytest
+
+#: The class of the error that each job fails with, or "" if the job is done.
+ERRORS = {
+    "task-group": "ExceptionGroup",
+    "nested-exit": "SystemExit",
+    "nested-interrupt": "KeyboardInterrupt",
+    "self-cancel": "CancelledError",
+    "late-cancel": "",
+    "stop-loop": "",
+}
+
+
+@pytest.fixture(params=["asyncio", "threads"])
+def functions(request, queue, workers):
+    """The arguments for a worker of each kind that runs `async def` functions."""
+    queue.set_policy(workers.tube, {"max_attempts": 1, "retain_s": 600})
+    ordinary = [f"{workers.tube}.other=tasks:work"] if request.param == "threads" else []
+    return ["tasks:work_async", *ordinary]
+
+
+def test_each_ending_of_a_task_affects_only_its_job(functions, queue, workers):
+    neighbor, *ids = queue.put_many(workers.tube, ["wait a", *ERRORS])
+    process = workers.start(*functions, "--threads", "2")
+    results = [queue.wait(id, 20) for id in ids]
+    workers.note("go a")
+    assert [result.error.partition(":")[0] for result in results] == list(ERRORS.values())
+    assert queue.wait(neighbor, 20).outcome == "done"
+    status, log = workers.stop(process)
+    assert (status, workers.notes().count("begun")) == (0, 1 + len(ERRORS)), log
+    assert "the worker is stopping" not in log
+    assert "Task was destroyed" not in log
+
+
+def test_function_cannot_cancel_the_tasks_of_the_worker(functions, queue, workers):
+    bad, healthy = queue.put_many(workers.tube, ["cancel-all", "healthy"])
+    workers.run_burst(*functions)
+    assert (queue.result(bad).error, queue.result(healthy).outcome) == ("CancelledError", "done")
