@@ -11,10 +11,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-#: Windows has no SIGHUP.
-_SIGNALS = tuple(
-    getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)
-)
+_HANGUP = getattr(signal, "SIGHUP", None)  # Windows has no SIGHUP
+#: The termination signals. SIGHUP stays ignored in a process that `nohup` has started.
+STOP_SIGNALS: tuple[int, ...] = (signal.SIGINT, signal.SIGTERM)
+if _HANGUP is not None and signal.getsignal(_HANGUP) != signal.SIG_IGN:
+    STOP_SIGNALS += (_HANGUP,)
 _RETRY_DELAY_S = 0.01
 #: Number of active `delay_signals` contexts, and the last signal that arrived while one was active.
 _delay_depth = 0
@@ -30,11 +31,11 @@ def exit_on_signals() -> None:
             _delayed_signal = number
             return
         # Cleaning up is fast, and a second Ctrl-C must not interrupt it.
-        for ignored in _SIGNALS:
+        for ignored in STOP_SIGNALS:
             signal.signal(ignored, signal.SIG_IGN)
         raise SystemExit(128 + number)
 
-    for number in _SIGNALS:
+    for number in STOP_SIGNALS:
         signal.signal(number, handle)
     sys.unraisablehook = _raise_again
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
+from queue import SimpleQueue
 from typing import Any
 
 from raftd.client.asynchronous import AsyncClient, AsyncJob
@@ -27,9 +28,8 @@ from raftd.work.options import (
 )
 from raftd.work.outcome import Attempt
 from raftd.work.recycling import Recycling
-from raftd.work.reserving.burst import Burst
-from raftd.work.reserving.prefetch import Prefetcher
-from raftd.work.signals import handle_stop_signals, leave_signals_to_main_thread
+from raftd.work.reserving.source import JobSource
+from raftd.work.signals import handle_stop_signals, start_background_thread
 from raftd.work.stuck_calls import RESTART_ADVICE, STUCK_STATUS, AbandonedCalls, format_stack
 
 #: Seconds to wait for cancelled tasks after the grace period, and after a second signal.
@@ -53,13 +53,12 @@ class Tasks:
         self._options = options
         self._heartbeat = heartbeat
         self._recycling = Recycling(options, heartbeat)
-        self._stop_reserving: Callable[[], None] = lambda: None
         self._client = AsyncClient(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
         self._failure_log = FailureLog(self._client)
-        self._prefetcher: Prefetcher | None = None
+        self._source: JobSource
         self._abandoned = AbandonedCalls()
         self._executor = AttemptExecutor()
-        self._slots = asyncio.Semaphore(options.concurrency)
+        self._slots = asyncio.Semaphore(0)
         #: The tasks that wait for functions and report their outcomes.
         self._tasks: set[asyncio.Task[None]] = set()
         #: Whether the grace period is over, and the worker has cancelled its tasks.
@@ -70,6 +69,9 @@ class Tasks:
         self._stopping = asyncio.Event()
         self._second_signal = asyncio.Event()
         self._signals: list[int] = []
+        #: The delays and statuses of forced exits. With gevent, a signal handler must not start a
+        #: timer, which would block.
+        self._exits: SimpleQueue[tuple[float, int]] = SimpleQueue()
 
     @property
     def has_stuck_calls(self) -> bool:
@@ -84,7 +86,8 @@ class Tasks:
         loop = asyncio.get_running_loop()
         loop.set_default_executor(self._executor)
         handle_stop_signals(lambda number: self._signal(loop, number))
-        threading.Thread(target=self._watch_loop, args=(loop,), daemon=True).start()
+        start_background_thread(partial(self._watch_loop, loop))
+        start_background_thread(self._schedule_exits)
         self._options.log_start()
         async with self._client:
             reserving = start_own_task(loop, self._reserve_jobs(functions))
@@ -120,15 +123,18 @@ class Tasks:
         """Notify the event loop, and schedule a forced exit in case the loop is blocked."""
         self._signals.append(number)
         if len(self._signals) == 1:
-            exit_later(self._options.grace_s + 2 * _CANCEL_TIMEOUT_S, 128 + number)
+            self._exits.put((self._options.grace_s + 2 * _CANCEL_TIMEOUT_S, 128 + number))
             loop.call_soon_threadsafe(self._stopping.set)
         else:
-            exit_later(_CANCEL_TIMEOUT_S, 128 + number)
+            self._exits.put((_CANCEL_TIMEOUT_S, 128 + number))
             loop.call_soon_threadsafe(self._second_signal.set)
+
+    def _schedule_exits(self) -> None:
+        while True:
+            exit_later(*self._exits.get())
 
     def _watch_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Exit if the event loop stays blocked after a time limit. This runs in its own thread."""
-        leave_signals_to_main_thread()
         timeout_s = max(self._options.stop_timeout_s, _LOOP_CHECK_S)
         while not loop.is_closed():
             time.sleep(_LOOP_CHECK_S)  # a blocked loop sends no event
@@ -158,34 +164,22 @@ class Tasks:
             )
 
     async def _reserve_jobs(self, functions: Mapping[str, JobFunction]) -> None:
-        options = self._options
-        if options.is_burst:
-            burst = Burst(self._client, options.tubes)
-            reserve, self._stop_reserving = burst.reserve, burst.stop
-        else:
-            jobs = self._client.jobs(
-                *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
-            )
-            reserve, self._stop_reserving = partial(anext, jobs, None), jobs.stop
-            if options.adapts_prefetch:
-                self._prefetcher = Prefetcher(self._client, jobs._subscription)
-                self._adjust_prefetch(self._prefetcher)
+        self._source = JobSource(self._client, self._options, self._heartbeat, self._slots.release)
+        self._adjust_source()
         try:
             while await self._slots.acquire() and self._recycling.allow_reserve():
-                if (job := await reserve()) is None:
+                if (job := await self._source.reserve()) is None:
                     break
                 self._start_task(self._run_job(job, functions[job.tube]))
                 if self._recycling.check_jobs():
-                    self._stop_reserving()
+                    self._source.stop()
             await self._wait_for_tasks(inf)  # only a signal limits the time of running functions
         finally:
-            self._stop_reserving()
+            self._source.stop()
 
-    def _adjust_prefetch(self, prefetcher: Prefetcher) -> None:
+    def _adjust_source(self) -> None:
         if not self._client.core.is_closed:
-            asyncio.get_running_loop().call_later(
-                prefetcher.adjust(), self._adjust_prefetch, prefetcher
-            )
+            asyncio.get_running_loop().call_later(self._source.adjust(), self._adjust_source)
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = start_own_task(asyncio.get_running_loop(), coroutine)
@@ -211,10 +205,9 @@ class Tasks:
     def _call_ended(self, attempt: Attempt) -> None:
         del self._calls[attempt]
         self._heartbeat.call_ended(attempt)
-        if self._prefetcher is not None:
-            self._prefetcher.job_ended(attempt)
+        self._source.job_ended(attempt)
         if self._recycling.check_memory():
-            self._stop_reserving()
+            self._source.stop()
         self._slots.release()  # the next job does not wait for the commit of this outcome
 
     async def _report(self, attempt: Attempt, has_returned: bool) -> None:

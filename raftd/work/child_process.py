@@ -1,4 +1,4 @@
-"""Run a supervised worker process: its heartbeats, stop requests and exit."""
+"""Run a supervised worker process: its heartbeats, stop requests, subprocesses and exit."""
 
 from __future__ import annotations
 
@@ -8,18 +8,22 @@ import os
 import select
 import signal
 import sys
-import threading
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import NoReturn
 
+from raftd.common.exit_signals import STOP_SIGNALS
+from raftd.work.commands.guard import Guard
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import exit_later, exit_now
-from raftd.work.signals import STOP_SIGNALS, leave_signals_to_main_thread, request_stop
+from raftd.work.signals import request_stop, start_background_thread
 
 #: The signal that makes a process print the stacks of its threads and die, even without the GIL.
 DUMP_SIGNAL = signal.SIGVTALRM
+#: The signal that makes a process print its stacks and continue.
+IMPORT_STACK_SIGNAL = signal.SIGURG
 #: Maximum time in seconds for the exit handlers and remaining threads of a worker process.
 EXIT_TIMEOUT_S = 10.0
 #: Seconds between heartbeats.
@@ -28,12 +32,52 @@ _PR_SET_PDEATHSIG = 1
 _STDERR = 2
 
 
-def run_child(run: Callable[[Heartbeat], int], heartbeat: Heartbeat, pipe: int) -> NoReturn:
-    """Call `run`, and exit with its return value. Each byte from `pipe` is a stop request."""
-    try:
+class ChildProcess:
+    """A worker process. Each byte from `pipe` is a stop request of its supervisor.
+
+    If the supervisor is killed, a process finishes its jobs, unless it `is_single`.
+    """
+
+    def __init__(self, heartbeat: Heartbeat, pipe: int, is_single: bool) -> None:
+        self.heartbeat = heartbeat
+        self._pipe = pipe
+        self._is_single = is_single
+        #: Lets the subprocesses of the functions outlive this process.
+        self.spare_subprocesses: Callable[[], None] = lambda: None
+        _signal_at_death_of_parent(signal.SIGKILL)
         faulthandler.register(DUMP_SIGNAL, _STDERR, chain=True)
-        threading.Thread(target=_serve_supervisor, args=(heartbeat, pipe), daemon=True).start()
-        status = run(heartbeat)
+        faulthandler.register(IMPORT_STACK_SIGNAL, _STDERR)
+
+    def guard_subprocesses(self) -> None:
+        """Have the subprocesses of the functions killed when this process ends. Linux only."""
+        if sys.platform == "linux":
+            guard = Guard()
+            self.spare_subprocesses = partial(guard.forget, guard.watch_descendants())
+
+    def functions_loaded(self) -> None:
+        """Start the first thread. gevent's `patch_all` breaks an import if another thread runs."""
+        if not self._is_single:
+            _signal_at_death_of_parent(0)
+        self.heartbeat.functions_loaded()
+        start_background_thread(self._serve_supervisor)
+
+    def _serve_supervisor(self) -> None:
+        """Send heartbeats, and deliver stop requests until the supervisor exits."""
+        is_repeated = False
+        while True:
+            self.heartbeat.beat()
+            if select.select([self._pipe], [], [], _BEAT_INTERVAL_S)[0]:
+                if not os.read(self._pipe, 1):
+                    request_stop(is_repeated=False)
+                    return
+                request_stop(is_repeated)
+                is_repeated = True
+
+
+def run_child(run: Callable[[ChildProcess], int], child: ChildProcess) -> NoReturn:
+    """Call `run`, and exit with its return value."""
+    try:
+        status = run(child)
     except SystemExit as exiting:
         if not isinstance(exiting.code, int | None):
             write_error(str(exiting.code))
@@ -62,21 +106,7 @@ def write_error(text: str) -> None:
         sys.stderr.flush()
 
 
-def die_with_parent() -> None:
-    """Have the kernel kill this process when its parent dies. Only Linux supports this."""
+def _signal_at_death_of_parent(number: int) -> None:
+    """Have Linux send a signal to this process when its parent dies, or none if `number` is 0."""
     if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-
-
-def _serve_supervisor(heartbeat: Heartbeat, pipe: int) -> None:
-    """Send heartbeats, and deliver stop requests until the supervisor exits."""
-    leave_signals_to_main_thread()
-    is_repeated = False
-    while True:
-        heartbeat.beat()
-        if select.select([pipe], [], [], _BEAT_INTERVAL_S)[0]:
-            if not os.read(pipe, 1):
-                request_stop(is_repeated=False)
-                return
-            request_stop(is_repeated)
-            is_repeated = True
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)

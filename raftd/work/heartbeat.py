@@ -18,9 +18,9 @@ _FROZEN_S = 3.0
 #: Seconds for which a process may be frozen if its jobs have no time limit. With default settings,
 #: the cluster has ended its session by then.
 _MAX_FROZEN_S = 60.0
-#: Offsets of the flags.
-_BEAT, _HAS_RUN_JOBS, _IS_RETIRING = range(3)
-_FLAG_BYTES = 8
+#: Offsets of the flags, and of the number of slots.
+_BEAT, _HAS_LOADED, _HAS_RUN_JOBS, _IS_RETIRING, _SLOTS = range(5)
+_HEADER_BYTES = 8
 #: A running call: the id of its job, or 0, and the monotonic time at which its time limit expires.
 _CALL = Struct("Qd")
 
@@ -29,17 +29,32 @@ class Heartbeat:
     """The flags and the running calls of one process. Create it before the fork."""
 
     def __init__(self, max_calls: int) -> None:
-        self._memory = mmap.mmap(-1, _FLAG_BYTES + max_calls * _CALL.size)
-        self._free_offsets = list(range(_FLAG_BYTES, len(self._memory), _CALL.size))
+        self._memory = mmap.mmap(-1, _HEADER_BYTES + max_calls * _CALL.size)
+        # Unlike `Struct.pack_into`, an assignment to a view does not clear the bytes first.
+        self._slots = memoryview(self._memory)[_SLOTS:_HEADER_BYTES].cast("I")
+        self.slots = max_calls
+        self._free_offsets = list(range(_HEADER_BYTES, len(self._memory), _CALL.size))
         self._offsets: dict[Attempt, int] = {}
+
+    @property
+    def slots(self) -> int:
+        """The number of jobs that the process may run at once. The supervisor only raises it."""
+        return self._slots[0]
+
+    @slots.setter
+    def slots(self, count: int) -> None:
+        self._slots[0] = count
 
     # -- the worker process -------------------------------------------------------------------
 
     def beat(self) -> None:
         self._memory[_BEAT] = True
 
+    def functions_loaded(self) -> None:
+        self._memory[_HAS_LOADED] = True
+
     def retire(self) -> None:
-        """Ask the supervisor to replace this process when it exits."""
+        """Ask the supervisor to replace this process."""
         self._memory[_IS_RETIRING] = True
 
     def call_started(self, attempt: Attempt) -> None:
@@ -57,6 +72,10 @@ class Heartbeat:
     # -- the supervisor -----------------------------------------------------------------------
 
     @property
+    def has_loaded(self) -> bool:
+        return bool(self._memory[_HAS_LOADED])
+
+    @property
     def has_run_jobs(self) -> bool:
         return bool(self._memory[_HAS_RUN_JOBS])
 
@@ -71,8 +90,9 @@ class Heartbeat:
         return has_beat
 
     def read_calls(self) -> dict[int, float]:
-        """Return the ends of the time limits by job id. The process must be frozen."""
-        return {id: end_s for id, end_s in _CALL.iter_unpack(self._memory[_FLAG_BYTES:]) if id}
+        """Return the ends of the time limits by job id. They are exact if the process is frozen."""
+        calls = _CALL.iter_unpack(self._memory[_HEADER_BYTES:])
+        return {id: end_s for id, end_s in calls if id}
 
 
 class FreezeDetector:
@@ -101,6 +121,6 @@ class FreezeDetector:
             return f"{problem}, and job {job} has exceeded its time limit"
         if now_s >= grace_end_s:
             return f"{problem}, and the grace period has ended"
-        # Before the first job, the import of a large extension module can hold the GIL.
+        # A process sends no heartbeats during its imports, however long they take.
         is_hopeless = self._heartbeat.has_run_jobs and self._silent_s >= _MAX_FROZEN_S
         return problem if is_hopeless and end_s == inf else ""

@@ -8,10 +8,7 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
-#: Signals that stop a standalone worker. Windows has no SIGHUP.
-STOP_SIGNALS = tuple(
-    getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGHUP") if hasattr(signal, name)
-)
+from raftd.common.exit_signals import STOP_SIGNALS
 
 _registered: list[int] = []
 _fork_state = threading.local()
@@ -53,10 +50,21 @@ def _signal_received(number: int) -> None:
     request_stop(is_repeated=False)
 
 
-def leave_signals_to_main_thread() -> None:
-    """Block stop signals in this thread. There, they would not interrupt a blocked main thread."""
-    if hasattr(signal, "pthread_sigmask"):  # Windows has no signal masks
-        signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+def start_background_thread(target: Callable[[], object]) -> None:
+    """Start a thread that blocks stop signals, so that they interrupt a blocked main thread.
+
+    The thread inherits the mask. It must not set the mask itself: with gevent, it is a greenlet of
+    the main thread.
+    """
+    thread = threading.Thread(target=target, daemon=True)
+    if not hasattr(signal, "pthread_sigmask"):  # Windows has no signal masks
+        thread.start()
+        return
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        thread.start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _exit_immediately(number: int) -> None:

@@ -7,26 +7,32 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from raftd.common.exit_signals import STOP_SIGNALS
 from raftd.work.child_process import (
     DUMP_SIGNAL,
     EXIT_TIMEOUT_S,
-    die_with_parent,
+    IMPORT_STACK_SIGNAL,
+    ChildProcess,
     run_child,
     write_error,
 )
 from raftd.work.heartbeat import FreezeDetector, Heartbeat
 from raftd.work.options import WorkOptions
-from raftd.work.signals import STOP_SIGNALS, accept_stop_requests, signal_name
+from raftd.work.signals import accept_stop_requests, signal_name
 from raftd.work.stuck_calls import STUCK_STATUS
 
 #: Time in seconds before a failed worker process is restarted.
 _RESTART_DELAY_S = 1.0
+#: Seconds for which a retiring process can finish its jobs before its replacement starts beside it.
+_OVERLAP_DELAY_S = 1.0
+#: Seconds after which an unfinished import is logged. It is logged again whenever its time doubles.
+_SLOW_IMPORT_S = 10.0
 #: Maximum time in seconds that the supervisor blocks. If a signal arrives just before a blocking
 #: call, Python does not run the handler until the call returns.
 _MAX_WAIT_S = 0.5
@@ -42,25 +48,41 @@ _SIGNALS = (*STOP_SIGNALS, *_FORWARDED_SIGNALS, signal.SIGCHLD)
 
 
 class _Child:
-    """A worker process, and the pipe for its stop requests."""
+    """A worker process, and the pipe for its stop requests.
 
-    def __init__(self, pipe: int, heartbeat: Heartbeat, stop_timeout_s: float) -> None:
+    `lineage` lists the running processes that replace one another, which share `--threads`.
+    """
+
+    def __init__(self, pipe: int, lineage: list[_Child], options: WorkOptions) -> None:
         self.pipe = pipe
-        self.heartbeat = heartbeat
-        self.freeze_detector = FreezeDetector(heartbeat, stop_timeout_s)
+        self.lineage = lineage
+        self.heartbeat = Heartbeat(options.concurrency)
+        self.heartbeat.slots = max(1, options.concurrency - _count_used_slots(lineage))
+        self.freeze_detector = FreezeDetector(self.heartbeat, options.stop_timeout_s)
         #: Time at which it receives SIGKILL, once it has received `DUMP_SIGNAL`.
         self.kill_s: float | None = None
+        self.importing_s = 0.0
+        self.slow_import_s = _SLOW_IMPORT_S
+        self.retiring_s = 0.0
+        self.is_replaced = False
+
+
+def _count_used_slots(children: Iterable[_Child]) -> int:
+    """Count the running jobs of retiring processes. Until it exits, a process has at least one."""
+    return sum(max(1, len(child.heartbeat.read_calls())) for child in children)
 
 
 class Processes:
     """A pool of `count` processes, each of which calls `run` and exits with its return value.
 
     A process that retires, is stuck or was killed by the supervisor is always replaced. Other
-    processes are not restarted in a burst. If the only process exits with an error, or the
-    supervisor is killed, both end, as if they were one process.
+    processes are not restarted in a burst. If the only process exits with an error before its first
+    job, or the supervisor is killed, both end, as if they were one process.
     """
 
-    def __init__(self, count: int, run: Callable[[Heartbeat], int], options: WorkOptions) -> None:
+    def __init__(
+        self, count: int, run: Callable[[ChildProcess], int], options: WorkOptions
+    ) -> None:
         self._run = run
         self._options = options
         self._is_single = count == 1
@@ -69,8 +91,10 @@ class Processes:
         self._running: dict[int, _Child] = {}  # by process id
         self._stop_count = 0
         self._grace_end_s = inf
-        self._start_times_s = [0.0] * count  # when each pending process is due to start
+        #: The time at which each pending process is due to start, and its lineage.
+        self._starts: list[tuple[float, list[_Child]]] = [(0.0, []) for _ in range(count)]
         self._status = 0
+        self._has_usage_error = False
 
     def run(self) -> int:
         """Run until a stop signal, an error or the end of a burst shuts down all workers.
@@ -83,15 +107,20 @@ class Processes:
         for signum in _SIGNALS:
             former = signal.signal(signum, lambda number, frame: self._signals.put(number))
             self._former_handlers[signum] = former or signal.SIG_DFL
-        while self._running or self._start_times_s:
+        while self._running or self._starts:
             now_s = time.monotonic()
-            for start_s in [start_s for start_s in self._start_times_s if start_s <= now_s]:
-                self._start_times_s.remove(start_s)
-                self._start()
+            due = [lineage for start_s, lineage in self._starts if start_s <= now_s]
+            self._starts = [start for start in self._starts if start[0] > now_s]
+            for lineage in due:
+                self._start(lineage)
             with suppress(Empty):
                 self._signal_received(self._signals.get(timeout=_MAX_WAIT_S))
             # Time during which the supervisor was suspended too, as after Ctrl-Z, does not count.
-            self._kill_overdue(min(time.monotonic() - now_s, 2 * _MAX_WAIT_S))
+            elapsed_s = min(time.monotonic() - now_s, 2 * _MAX_WAIT_S)
+            for pid, child in self._running.items():
+                self._kill_if_overdue(pid, child, elapsed_s)
+                self._log_slow_import(pid, child, elapsed_s)
+                self._use_idle_slots(pid, child, elapsed_s)
         return self._status
 
     def _signal_received(self, number: int) -> None:
@@ -109,22 +138,49 @@ class Processes:
             self._status = 128 + number
         grace_s = self._options.grace_s if self._stop_count == 1 else 0
         self._grace_end_s = min(self._grace_end_s, time.monotonic() + grace_s)
-        self._start_times_s.clear()
-        for child in self._running.values():
+        self._starts.clear()
+        for pid, child in self._running.items():
             with suppress(OSError):  # the process has just exited
                 os.write(child.pipe, b"s")
+            if not child.heartbeat.has_loaded:  # it does not read the pipe yet
+                os.kill(pid, signal.SIGTERM)
 
-    def _kill_overdue(self, elapsed_s: float) -> None:
+    def _kill_if_overdue(self, pid: int, child: _Child, elapsed_s: float) -> None:
         now_s = time.monotonic()
-        for pid, child in self._running.items():
-            child.freeze_detector.poll(elapsed_s)
-            if child.kill_s is not None:
-                if now_s >= child.kill_s:
-                    os.kill(pid, signal.SIGKILL)
-            elif problem := self._find_problem(child, now_s):
-                self._log(f"worker process {pid} {problem}; killing it")
-                os.kill(pid, DUMP_SIGNAL)
-                child.kill_s = now_s + _DUMP_TIMEOUT_S
+        child.freeze_detector.poll(elapsed_s)
+        if child.kill_s is not None:
+            if now_s >= child.kill_s:
+                os.kill(pid, signal.SIGKILL)
+        elif problem := self._find_problem(child, now_s):
+            self._log(f"worker process {pid} {problem}; killing it")
+            os.kill(pid, DUMP_SIGNAL)
+            child.kill_s = now_s + _DUMP_TIMEOUT_S
+
+    def _log_slow_import(self, pid: int, child: _Child, elapsed_s: float) -> None:
+        """Log an import that may hang. It is not interrupted, because it can also be just slow."""
+        child.importing_s += elapsed_s
+        if not child.heartbeat.has_loaded and child.importing_s >= child.slow_import_s:
+            child.slow_import_s *= 2
+            self._log(
+                f"worker process {pid} runs no jobs: it is still importing its functions after "
+                f"{child.importing_s:.0f} s"
+            )
+            os.kill(pid, IMPORT_STACK_SIGNAL)
+
+    def _use_idle_slots(self, pid: int, child: _Child, elapsed_s: float) -> None:
+        """Give the slots that retiring processes do not use to the last process of a lineage."""
+        if child.is_replaced or self._stop_count:
+            return
+        heartbeat, concurrency = child.heartbeat, self._options.concurrency
+        if not heartbeat.is_retiring:
+            used = _count_used_slots(child.lineage[:-1])
+            heartbeat.slots = max(heartbeat.slots, concurrency - used)
+        elif child.retiring_s < _OVERLAP_DELAY_S:
+            child.retiring_s += elapsed_s
+        elif _count_used_slots(child.lineage) < concurrency:
+            self._log(f"worker process {pid} is still finishing jobs; starting its replacement")
+            child.is_replaced = True
+            self._starts.append((0.0, child.lineage))
 
     def _find_problem(self, child: _Child, now_s: float) -> str:
         """Return the reason to kill a process, or ""."""
@@ -139,32 +195,38 @@ class Processes:
                 return
             if (child := self._running.pop(pid, None)) is not None:
                 os.close(child.pipe)
+                child.lineage.remove(child)
                 self._process_exited(pid, child, os.waitstatus_to_exitcode(wait_status))
 
     def _process_exited(self, pid: int, child: _Child, code: int) -> None:
         """Replace a process, or record its status. A negative `code` is a signal number."""
-        if self._status == USAGE_STATUS or self._stop_count > 1:
+        if self._has_usage_error or self._stop_count > 1:
             return
-        was_killed = child.kill_s is not None
+        was_killed, heartbeat = child.kill_s is not None, child.heartbeat
         status = 1 if was_killed else code if code >= 0 else 128 - code
+        if heartbeat.read_calls():  # a function can call `os._exit(0)`
+            status = status or 1
         event = (
             f"exited with status {code}" if code >= 0 else f"was terminated by {signal_name(-code)}"
         )
         event = f"worker process {pid} {'was killed' if was_killed else event}"
-        is_restartable = not self._options.is_burst and (code < 0 or not self._is_single)
+        # After the first job, any status can come from a function rather than from the worker.
+        is_crash = code < 0 or heartbeat.has_run_jobs or not self._is_single
         if self._stop_count:
             self._status = max(self._status, status)
-        elif code == USAGE_STATUS:
-            self._status = code
+        elif code == USAGE_STATUS and not heartbeat.has_run_jobs:
+            self._has_usage_error, self._status = True, code
             self._stop(signal.SIGTERM)
-        elif child.heartbeat.is_retiring:
+        elif child.is_replaced:
+            self._log(event)
+        elif heartbeat.is_retiring:
             self._log(f"{event}; replacing it")
-            self._start_times_s.append(0.0)
-        elif is_restartable or was_killed or code == STUCK_STATUS:
+            self._starts.append((0.0, child.lineage))
+        elif (is_crash and not self._options.is_burst) or was_killed or code == STUCK_STATUS:
             self._log(f"{event}; restarting it")
-            self._start_times_s.append(time.monotonic() + _RESTART_DELAY_S)
-        elif code:
-            if code < 0 or not self._is_single:
+            self._starts.append((time.monotonic() + _RESTART_DELAY_S, child.lineage))
+        elif status:
+            if is_crash:
                 self._log(event)
             self._status = max(self._status, status)
 
@@ -176,23 +238,23 @@ class Processes:
         """
         write_error(f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 raftd.work[{os.getpid()}]: {text}")
 
-    def _start(self) -> None:
-        heartbeat = Heartbeat(self._options.concurrency)
+    def _start(self, lineage: list[_Child]) -> None:
         with suppress(OSError):
             sys.stdout.flush()  # each process would otherwise repeat the buffered output
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         reader, writer = os.pipe()
+        child = _Child(writer, lineage, self._options)
         if pid := os.fork():
-            self._running[pid] = _Child(writer, heartbeat, self._options.stop_timeout_s)
+            self._running[pid] = child
+            lineage.append(child)
             os.close(reader)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
             return
-        if self._is_single:
-            die_with_parent()
-        for pipe in (writer, *(child.pipe for child in self._running.values())):
+        process = ChildProcess(child.heartbeat, reader, self._is_single)
+        for pipe in (writer, *(other.pipe for other in self._running.values())):
             os.close(pipe)
         for signum, handler in self._former_handlers.items():
             signal.signal(signum, handler)
-        accept_stop_requests(heartbeat.retire)
+        accept_stop_requests(child.heartbeat.retire)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
-        run_child(self._run, heartbeat, reader)
+        run_child(self._run, process)

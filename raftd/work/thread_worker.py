@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from math import inf
@@ -20,8 +21,7 @@ from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
 from raftd.work.outcome import Attempt
 from raftd.work.recycling import Recycling
-from raftd.work.reserving.burst import Burst
-from raftd.work.reserving.prefetch import Prefetcher
+from raftd.work.reserving.source import JobSource
 from raftd.work.signals import handle_stop_signals
 from raftd.work.stuck_calls import STUCK_STATUS, AbandonedCalls
 
@@ -62,10 +62,7 @@ class Threads:
         self._loop = asyncio.new_event_loop() if self._async_tubes else None
         self._client = Client(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
         self._failure_log = FailureLog(self._client)
-        #: Waits for the next job, and returns None when the worker stops.
-        self._reserve: Callable[[], Job | None] = lambda: None
-        self._stop_reserving: Callable[[], None] = lambda: None
-        self._prefetcher: Prefetcher | None = None
+        self._source: JobSource
         #: Attempts whose outcome has not been committed and logged yet.
         self._running: set[Attempt] = set()
         #: Attempts whose function has not returned. The thread that removes an attempt reports it.
@@ -103,42 +100,23 @@ class Threads:
         failure_logger = _start_daemon(self._log_consequences)
         if self._loop is not None:
             _start_daemon(partial(run_loop, self._loop, asyncio.sleep(inf)))
+        self._source = JobSource(self._client, options, self._heartbeat, self._start_thread)
         try:
-            self._stop_reserving = self._start_reserving()
-            for _ in range(options.concurrency):
-                self._start_thread()
+            self._source.adjust()
             self._wait(lambda: self._is_stopping)
-            self._stop_reserving()
+            self._source.stop()
             options.log_stop(len(self._running))
             deadline_s = time.monotonic() + options.grace_s
             self._wait(lambda: len(self._signals) > 1 or time.monotonic() >= deadline_s)
             return self._exit_status()
+        except BaseException as error:  # gevent raises the SystemExit of any greenlet here
+            self._fail_calls(error)
+            raise
         finally:
             timeout_s = _FORCED_EXIT_TIMEOUT_S if self._running else _CLOSE_TIMEOUT_S
             self._failures.put(None)
             failure_logger.join(timeout_s)
             _start_daemon(self._client.close).join(timeout_s)
-
-    def _start_reserving(self) -> Callable[[], None]:
-        """Set `_reserve`. Return a function that stops reserving."""
-        options = self._options
-        if not options.is_burst:
-            jobs = self._client.jobs(
-                *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
-            )
-            self._reserve = partial(next, jobs, None)
-            if options.adapts_prefetch:
-                self._prefetcher = Prefetcher(self._client, jobs._subscription)
-            return jobs.stop
-        burst, lock = Burst(self._client, options.tubes), threading.Lock()
-
-        def reserve() -> Job | None:
-            with lock:
-                job: Job | None = run_blocking(burst.reserve())
-                return job
-
-        self._reserve = reserve
-        return burst.stop
 
     def _start_thread(self, abandoned: Attempt | None = None) -> None:
         name = f"worker {next(self._thread_numbers)}"
@@ -149,15 +127,14 @@ class Threads:
 
         If a thread failed, re-raise its exception.
         """
-        check_s = 0.0
-        adjust_s = 0.0 if self._prefetcher is not None else inf
+        check_s = adjust_s = 0.0
         while (self._threads or self._running) and not is_over():
             if (now_s := time.monotonic()) >= check_s:
                 check_s = now_s + _CHECK_INTERVAL_S
                 self._replace_stuck_threads(now_s)
                 self._repeat_deletes(now_s)
-            if self._prefetcher is not None and now_s >= adjust_s:
-                adjust_s = now_s + self._prefetcher.adjust()
+            if now_s >= adjust_s:
+                adjust_s = now_s + self._source.adjust()
             try:
                 event = self._events.get(timeout=min(check_s, adjust_s) - now_s)
             except Empty:
@@ -181,8 +158,7 @@ class Threads:
             return
         if attempt.log_outcome(problem, self._options.log_tracebacks):
             self._failures.put(attempt)
-        if self._prefetcher is not None:
-            self._prefetcher.job_ended(attempt)
+        self._source.job_ended(attempt)
         self._running.discard(attempt)
         self._log_slots.release()
 
@@ -209,6 +185,13 @@ class Threads:
                 description = attempt.describe_stuck(timeout_s)
                 self._abandoned.add(attempt.task or thread, description, thread.is_alive)
                 self._start_thread(attempt)
+
+    def _fail_calls(self, error: BaseException) -> None:
+        """Fail the running jobs. Closing the client would release them, as after a stop signal."""
+        self._source.stop()
+        for attempt in list(self._calls):
+            with suppress(RaftdError):
+                attempt.job.fail(error, default_backoff=True, wait=False)
 
     def _exit_status(self) -> int:
         """Log the unfinished jobs that are about to be released, and return the exit status."""
@@ -244,9 +227,9 @@ class Threads:
     def _next_job(self) -> Job | None:
         if self._abandoned.is_full or not self._recycling.allow_reserve():
             return None
-        job = self._reserve()
+        job: Job | None = self._source.reserve()
         if job is not None and self._recycling.check_jobs():
-            self._stop_reserving()
+            self._source.stop()
         return job
 
     def _run_job(self, job: Job) -> bool:
@@ -271,7 +254,7 @@ class Threads:
             self._events.put((attempt, problem))
 
         if self._recycling.check_memory():
-            self._stop_reserving()
+            self._source.stop()
         attempt.conclude(self._options.retry_delay_s, has_returned)
         self._log_slots.acquire()
         if is_reserved := attempt.job.is_held:

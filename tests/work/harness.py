@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import IO
 
 from raftd.client import Client
 from raftd.testing.local_cluster import wait_for
 from tests.forks import ForkedProcess
+from tests.paths import ROOT
 
 TASKS = """
 import asyncio, functools, multiprocessing, os, signal, subprocess, sys, time
@@ -219,18 +223,11 @@ no_function = 3
 """
 
 
-class Worker(ForkedProcess):
-    """A `raftd work` process with a pipe for its log. Its standard output is the file `output`."""
+class _WorkerLog:
+    """The log of a worker process."""
 
-    def __init__(self, *arguments: str, cwd: Path) -> None:
-        reader, writer = os.pipe()
-        with (
-            open(os.devnull, "rb") as nothing,
-            open(cwd / "output", "ab") as output,
-            open(writer, "wb") as errors,
-        ):
-            super().__init__(["raftd", "work", *arguments], (nothing, output, errors), cwd)
-        self.stderr = open(reader)  # noqa: SIM115 - the fixture closes it
+    pid: int
+    stderr: IO[str]
 
     def read_until(self, text: str) -> str:
         """Return the log up to the line that contains `text`. Kill the worker if it is missing."""
@@ -252,6 +249,24 @@ class Worker(ForkedProcess):
             timer.cancel()
 
 
+class Worker(_WorkerLog, ForkedProcess):
+    """A `raftd work` process with a pipe for its log. Its standard output is the file `output`."""
+
+    def __init__(self, *arguments: str, cwd: Path) -> None:
+        reader, writer = os.pipe()
+        with (
+            open(os.devnull, "rb") as nothing,
+            open(cwd / "output", "ab") as output,
+            open(writer, "wb") as errors,
+        ):
+            super().__init__(["raftd", "work", *arguments], (nothing, output, errors), cwd)
+        self.stderr = open(reader)  # noqa: SIM115 - the fixture closes it
+
+
+class _NewWorker(_WorkerLog, subprocess.Popen):
+    """A worker that is not forked from a process that has imported raftd."""
+
+
 class Workers:
     """`raftd work` processes in a directory with the functions above."""
 
@@ -259,13 +274,37 @@ class Workers:
         self.directory = directory
         self.tube = tube
         self.url = url
-        self.processes: list[Worker] = []
+        self.processes: list[Worker | _NewWorker] = []
         (directory / "tasks.py").write_text(TASKS)
 
     def start(self, *arguments: str) -> Worker:
         """Start a worker in its own process group, as a terminal does."""
         place = ("--tube", self.tube, "--url", self.url, "--retry-delay", "0.05")
         process = Worker(*place, *arguments, cwd=self.directory)
+        self.processes.append(process)
+        return process
+
+    def start_after(self, setup: str, *arguments: str) -> _NewWorker:
+        """Start a worker in a new interpreter, which first runs the code `setup`."""
+        code = f"{setup}; from raftd.cli.main import main; main()"
+        process = _NewWorker(
+            [
+                sys.executable,
+                "-c",
+                code,
+                "work",
+                "--tube",
+                self.tube,
+                "--url",
+                self.url,
+                *arguments,
+            ],
+            cwd=self.directory,
+            env=os.environ | {"PYTHONPATH": str(ROOT)},
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
         self.processes.append(process)
         return process
 
@@ -323,6 +362,10 @@ def has_exited(pid: int) -> bool:
         return " Z " in Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return True
+
+
+def list_children(pid: int) -> list[int]:
+    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 def count_workers(queue: Client, workers: Workers) -> int:

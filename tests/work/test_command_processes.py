@@ -1,16 +1,15 @@
-"""No process of a command outlives the attempt that is stopped."""
+"""No process of a command or a function outlives the attempt that is stopped."""
 
 from __future__ import annotations
 
 import os
 import signal
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
 from raftd.testing.local_cluster import wait_for
-from tests.work.harness import has_exited
+from tests.work.harness import has_exited, list_children
 
 #: Each process ignores SIGTERM, and can be found in only one way.
 FAMILY = """
@@ -46,10 +45,6 @@ def wait_for_exit(pids):
     wait_for(lambda: all(map(has_exited, pids)), 20, "all processes of the command exit")
 
 
-def list_children(pid):
-    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-
-
 @pytest.mark.parametrize("target", ["supervisor", "process", "group"])
 def test_command_ends_when_its_worker_is_killed(target, start_family):
     process, _, pids = start_family()
@@ -72,6 +67,43 @@ def test_all_processes_end_with_their_command(cause, start_family, queue):
 @pytest.mark.load
 def test_all_processes_end_at_the_time_limit(start_family):
     wait_for_exit(start_family(time_limit=3)[2])
+
+
+STARTING = """
+import multiprocessing, subprocess, time
+import tasks
+
+def work(job):
+    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+    detached = subprocess.Popen(["/bin/sleep", "60"], env={}, start_new_session=True, **quiet)
+    tasks.note(str(detached.pid))
+    if job.text == "wait":
+        forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(60,))
+        forked.start()
+        tasks.note(f"{forked.pid}\\nbegun")
+        forked.join()
+"""
+
+
+@pytest.mark.parametrize("cause", ["supervisor killed", "process killed", "shutdown"])
+def test_subprocesses_of_a_function_end_with_their_worker(cause, queue, workers):
+    (workers.directory / "starting.py").write_text(STARTING)
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    queue.put(workers.tube, "wait")
+    process = workers.start("starting:work", "--grace", "0")
+    workers.wait_for("begun")
+    target = list_children(process.pid)[0] if cause == "process killed" else process.pid
+    os.kill(target, signal.SIGTERM if cause == "shutdown" else signal.SIGKILL)
+    wait_for_exit([int(pid) for pid in workers.notes().split()[:2]])
+
+
+def test_background_process_of_a_finished_function_keeps_running(queue, workers):
+    (workers.directory / "starting.py").write_text(STARTING)
+    queue.put(workers.tube, "return")
+    workers.run_burst("starting:work")  # the guard keeps the log open until it has exited
+    pid = int(workers.notes())
+    assert not has_exited(pid)
+    os.kill(pid, signal.SIGKILL)
 
 
 def test_killed_guard_is_replaced(queue, workers):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.testing.local_cluster import wait_for
+
 #: The class of the error that each job fails with, or "" if the job is done.
 ERRORS = {
     "task-group": "ExceptionGroup",
@@ -39,4 +41,15 @@ def test_each_ending_of_a_task_affects_only_its_job(functions, queue, workers):
 def test_function_cannot_cancel_the_tasks_of_the_worker(functions, queue, workers):
     bad, healthy = queue.put_many(workers.tube, ["cancel-all", "healthy"])
     workers.run_burst(*functions)
-    assert (queue.result(bad).error, queue.result(healthy).outcome) == ("CancelledError", "done")
+    assert (queue.peek(bad).error, queue.result(healthy).outcome) == ("CancelledError", "done")
+
+
+@pytest.mark.parametrize(("status", "processes"), [(0, "1"), (2, "2")])
+def test_exit_status_of_a_function_does_not_stop_the_worker(status, processes, queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    bad = queue.put(workers.tube, f"os._exit({status})")
+    process = workers.start("tasks:evaluate", "--processes", processes)
+    process.read_until(f"exited with status {status}; restarting it")
+    wait_for(lambda: queue.peek(bad).state == "buried", 20, "the job is buried")
+    assert queue.wait(queue.put(workers.tube, "1"), 20).outcome == "done"
+    assert workers.stop(process)[0] == 0

@@ -11,9 +11,10 @@ from collections import Counter
 
 import pytest
 
+from raftd.errors import LocalError
 from raftd.testing.local_cluster import wait_for
 from tests.paths import ROOT
-from tests.work.harness import are_deleted, count_workers, has_exited
+from tests.work.harness import are_deleted, count_workers, has_exited, list_children
 
 HANDLERS = """
 import asyncio, ctypes, os, signal
@@ -117,6 +118,91 @@ def test_grace_period_does_not_limit_the_last_job_of_a_process(function, queue, 
     process.read_until("exited with status 0; replacing it")
     assert are_deleted(queue, job)
     assert len(list_pids(workers)) == 1
+
+
+def test_replacement_uses_the_idle_threads_of_a_retiring_process(function, queue, workers):
+    queue.put_many(workers.tube, ["wait long", "a", "b", "wait c", "wait d", "wait e"])
+    process = workers.start(function, "--max-jobs", "3", "--threads", "2")
+    workers.wait_for("begun wait c")
+    assert queue.stats(workers.tube).reserved == 2
+    workers.note("go long")
+    workers.wait_for("begun wait d")
+    assert queue.stats(workers.tube).reserved == 2
+    assert list(Counter(list_pids(workers)).values()) == [3, 2]
+    workers.note("go c\ngo d")
+    assert workers.stop(process)[0] == 0
+
+
+@pytest.mark.load
+def test_burst_waits_for_the_jobs_of_a_retiring_process(function, queue, workers):
+    queue.put_many(workers.tube, ["wait long", "a", "b"])
+    process = workers.start(function, "--max-jobs", "2", "--threads", "2", "--burst")
+    workers.wait_for("done b")
+    with pytest.raises(LocalError):
+        wait_for(lambda: has_exited(list_pids(workers)[-1]), 1, "the replacement exits")
+    last = queue.put(workers.tube, "last")
+    workers.note("go long")
+    assert workers.wait(process)[0] == 0
+    assert are_deleted(queue, last)
+
+
+HANGING_REPLACEMENT = """
+import time
+from tasks import notes, work
+
+if notes():
+    time.sleep(600)
+"""
+
+
+def test_import_that_hangs_is_logged_and_does_not_delay_a_stop(queue, workers):
+    (workers.directory / "hanging.py").write_text(HANGING_REPLACEMENT)
+    queue.put(workers.tube, "a")
+    setup = "from raftd.work import supervisor; supervisor._SLOW_IMPORT_S = 0.4"
+    process = workers.start_after(setup, "hanging:work", "--max-jobs", "1", "--grace", "600")
+    assert "it is still importing its functions" in process.read_until('hanging.py", line 6')
+    assert workers.stop(process)[0] == 0
+
+
+@pytest.mark.parametrize("name", ["work", pytest.param("work_async", marks=pytest.mark.load)])
+def test_module_can_apply_the_patches_of_gevent(name, queue, workers):
+    pytest.importorskip("gevent", reason="requires pip install gevent")
+    code = "from gevent import monkey; monkey.patch_all(); from tasks import *"
+    (workers.directory / "patched.py").write_text(code)
+    job = queue.put(workers.tube, "wait a")
+    process = workers.start(f"patched:{name}")
+    workers.wait_for("begun wait a")
+    os.kill(list_children(process.pid)[0], signal.SIGTERM)
+    process.read_until("stopping: waiting")
+    process.terminate()
+    workers.note("go a")
+    assert workers.wait(process)[0] == 0
+    assert are_deleted(queue, job)
+
+
+@pytest.mark.load
+def test_exit_of_a_greenlet_fails_the_running_job(queue, workers):
+    pytest.importorskip("gevent", reason="requires pip install gevent")
+    (workers.directory / "patched.py").write_text(
+        "import gevent.monkey, sys; gevent.monkey.patch_all()\n"
+        "def work(job): gevent.spawn(sys.exit, 3); gevent.sleep(600)"
+    )
+    job = queue.put(workers.tube, "a")
+    workers.start("patched:work").read_until("exited with status 3; restarting it")
+    assert queue.peek(job).error == "SystemExit: 3"
+
+
+def test_ignored_sighup_stays_ignored(queue, workers):
+    """`nohup` starts a program in this way."""
+    queue.put(workers.tube, "a")
+    setup = "import signal; signal.signal(signal.SIGHUP, signal.SIG_IGN)"
+    process = workers.start_after(setup, "tasks:work")
+    workers.wait_for("done a")
+    os.killpg(process.pid, signal.SIGHUP)
+    queue.put(workers.tube, "b")
+    workers.wait_for("done b")
+    status, log = workers.stop(process)
+    assert (status, log.count("running jobs from")) == (0, 1)
 
 
 def test_process_is_replaced_above_max_memory(function, queue, workers):

@@ -1,4 +1,4 @@
-"""End the commands of a worker, even if the worker itself is killed."""
+"""End a worker's commands and the subprocesses of its functions, even if the worker is killed."""
 
 from __future__ import annotations
 
@@ -8,10 +8,13 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from secrets import token_hex
+from secrets import randbits, token_hex
 
 from raftd.work.commands import process_trees
 from raftd.work.commands.process_trees import ProcessTree, kill_trees, terminate_trees
+
+#: Number of random bits in a resource limit that serves as a marker. The next bit is set.
+_LIMIT_BITS = 61
 
 
 class Guard:
@@ -35,8 +38,30 @@ class Guard:
             self.command_started(tree, 0)
             yield tree
         finally:
-            self._trees.remove(tree)
-            self._send(f"{tree.marker}\n")
+            self.forget(tree)
+
+    def watch_descendants(self) -> ProcessTree:
+        """Guard all processes that this process starts from now on. This needs Linux."""
+        import resource  # Windows lacks this module
+
+        limit = 1 << _LIMIT_BITS | randbits(_LIMIT_BITS)
+        tree = ProcessTree(str(limit))
+        self._trees.add(tree)
+        self.command_started(tree, 0)  # the guard process must not inherit the marker
+        os.register_at_fork(after_in_child=self._close_pipe)
+        if resource.getrlimit(resource.RLIMIT_RTTIME)[0] == resource.RLIM_INFINITY:
+            resource.setrlimit(resource.RLIMIT_RTTIME, (limit, resource.RLIM_INFINITY))
+        return tree
+
+    def forget(self, tree: ProcessTree) -> None:
+        """Let the processes of a tree outlive the worker."""
+        self._trees.remove(tree)
+        self._send(f"{tree.marker}\n")
+
+    def _close_pipe(self) -> None:
+        """Close the pipe in a forked process, which would hide the exit of the worker."""
+        if self._process is not None and self._process.stdin is not None:
+            self._process.stdin.close()
 
     def command_started(self, tree: ProcessTree, pid: int) -> None:
         tree.leader = pid

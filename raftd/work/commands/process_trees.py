@@ -3,6 +3,9 @@
 A process belongs to a command if it is in the command's session, has the command's `MARKER` in its
 environment, or descends from such a process. Without /proc, only the process group is known.
 
+The processes that a worker's functions start are marked with a resource limit instead. They inherit
+it even with an empty environment or a plain fork, and it is too large to have an effect.
+
 The guard (`guard.py`) runs this file as a script, so it imports only the standard library.
 """
 
@@ -17,6 +20,8 @@ from contextlib import suppress
 
 #: The environment variable with a random value for each run of a command.
 MARKER = "RAFTD_RUN"
+#: The name of RLIMIT_RTTIME in /proc/PID/limits.
+_LIMIT_NAME = b"Max realtime timeout"
 #: Maximum number of searches for processes that were forked during the previous search.
 _MAX_SEARCHES = 20
 
@@ -65,7 +70,7 @@ def _find_members(trees: Collection[ProcessTree]) -> dict[int, int]:
     for pid, parent, group, session, start in _list_processes() if trees else ():
         children[parent].append((pid, group, start))
         tree = by_session.get(session) or by_member.get((pid, start))
-        if tree := tree or by_marker.get(_read_marker(pid)):
+        if tree := tree or by_marker.get(_read_marker(pid)) or by_marker.get(_read_limit(pid)):
             pending.append((tree, pid, group, start))
     groups: dict[int, int] = {}
     while pending:
@@ -87,6 +92,12 @@ def _list_processes() -> Iterator[tuple[int, int, int, int, int]]:
 def _read_marker(pid: int) -> str:
     value = (b"\0" + _read(f"/proc/{pid}/environ")).partition(f"\0{MARKER}=".encode())[2]
     return value.partition(b"\0")[0].decode(errors="replace")
+
+
+def _read_limit(pid: int) -> str:
+    return (
+        _read(f"/proc/{pid}/limits").partition(_LIMIT_NAME)[2].lstrip().partition(b" ")[0].decode()
+    )
 
 
 def _read(path: str) -> bytes:

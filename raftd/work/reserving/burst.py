@@ -142,6 +142,7 @@ class Burst:
     """The ready jobs of `tubes`, for one caller at a time. No job is prefetched.
 
     With `trusts_others`, the burst also waits for jobs that depend on other workers.
+    `has_predecessors` returns whether the processes that this process replaces still run jobs.
     """
 
     def __init__(
@@ -149,9 +150,11 @@ class Burst:
         client: Client | AsyncClient,
         tubes: Sequence[str],
         trusts_others: bool = True,
+        has_predecessors: Callable[[], bool] = lambda: False,
     ) -> None:
         self._client = client
         self._tubes = tubes
+        self._has_predecessors = has_predecessors
         self._running: list[Any] = []
         self._dependents = DependentJobs(client, tubes, trusts_others)
         self._has_ended = False
@@ -172,7 +175,7 @@ class Burst:
                 return job
             if is_last_try:
                 self.stop()
-            elif self._running or await self._is_rate_limited():
+            elif self._running or self._has_predecessors() or await self._is_rate_limited():
                 timeout_s = _RESERVE_TIMEOUT_S
             elif expected := await self._dependents.find_expected():
                 if timeout_s and expected != logged:

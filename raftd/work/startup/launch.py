@@ -9,7 +9,7 @@ import shlex
 import shutil
 import sys
 from operator import attrgetter
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 from msgspec.structs import replace
@@ -21,6 +21,9 @@ from raftd.errors import CommandRefused, describe_linux_requirement
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import WorkOptions, exit_later, exit_now, is_async
 from raftd.work.tracebacks import sanitize_traceback
+
+if TYPE_CHECKING:  # Windows cannot import this module
+    from raftd.work.child_process import ChildProcess
 
 #: Seconds allowed for exit handlers if a stuck function can prevent a normal exit.
 _EXIT_TIMEOUT_S = 3.0
@@ -81,18 +84,18 @@ def launch(
     option requires that.
     """
 
-    def run_child(heartbeat: Heartbeat) -> int:
+    def run_child(child: ChildProcess) -> int:
         suffix = f":{os.getpid()}" if options.name and processes > 1 else ""
         # A child process does not return to `main`, so it must report its own errors.
         with handle_errors():
             try:
-                return _run(replace(options, name=options.name + suffix), names, command, heartbeat)
+                return _run(replace(options, name=options.name + suffix), names, command, child)
             except click.UsageError as error:
                 error.show()
                 return error.exit_code
 
     if not _needs_supervisor(processes, options, is_embedded):
-        raise SystemExit(_run(options, names, command, Heartbeat(options.concurrency)))
+        raise SystemExit(_run(options, names, command, None))
     from raftd.work.supervisor import Processes
 
     raise SystemExit(Processes(processes, run_child, options).run())
@@ -114,10 +117,15 @@ def _needs_supervisor(processes: int, options: WorkOptions, is_embedded: bool) -
 
 
 def _run(
-    options: WorkOptions, names: dict[str, str], command: str | None, heartbeat: Heartbeat
+    options: WorkOptions, names: dict[str, str], command: str | None, child: ChildProcess | None
 ) -> int:
     argv = _parse_command(command) if command is not None else []
+    if child is not None and names:
+        child.guard_subprocesses()
     functions = {tube: _load_function(name) for tube, name in names.items()}
+    if child is not None:
+        child.functions_loaded()
+    heartbeat = child.heartbeat if child is not None else Heartbeat(options.concurrency)
     # Configure logging after the import, so that the module's own configuration takes precedence.
     logging.basicConfig(
         level=logging.INFO,
@@ -133,6 +141,8 @@ def _run(
             exit_now(status)
         if has_stuck_calls:
             exit_later(_EXIT_TIMEOUT_S, status)
+        elif child is not None:
+            child.spare_subprocesses()  # no attempt is unfinished
         return status
 
     if not all(map(is_async, functions.values())):
