@@ -22,8 +22,8 @@ Invariants:
 - Only a stopping worker releases unfinished jobs without counting a failed attempt.
 
 Read `options.py` and `outcome.py`, then `thread_worker.py` or `async_worker.py`, which run ordinary
-and `async def` functions, and `stuck_calls.py` for functions that do not return. `event_loop.py`
-protects the worker from its functions. `commands/` runs a program for each job. `supervisor.py`
+and `async def` functions, and `stuck_calls.py` for functions that do not return. `loop/` runs the
+event loop of a worker. `commands/` runs a program for each job. `supervisor.py`
 supervises worker processes (`child_process.py`), and `heartbeat.py` detects frozen ones;
 `signals.py` and `recycling.py` stop them. `reserving/` decides how many jobs to prefetch, and when
 a burst ends. `startup/` starts a worker from a command line.

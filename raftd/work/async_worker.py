@@ -14,10 +14,10 @@ from typing import Any
 
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.errors import RaftdError
-from raftd.work.event_loop import start_own_task
-from raftd.work.executor import AttemptExecutor
 from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
+from raftd.work.loop.executor import AttemptExecutor
+from raftd.work.loop.own_tasks import start_own_task
 from raftd.work.options import (
     REPORT_TIMEOUT_S,
     JobFunction,

@@ -1,4 +1,4 @@
-"""Log what the policy of its tube means for a job that has failed."""
+"""Log dead jobs, and suggest a limit for tubes whose jobs keep failing."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ from raftd.work.stuck_calls import STUCK_STATUS
 
 #: Time in seconds before a failed worker process is restarted.
 _RESTART_DELAY_S = 1.0
-#: Seconds for which a retiring process can finish its jobs before its replacement starts beside it.
+#: Seconds that a retiring process has to finish its jobs before its replacement starts anyway.
 _OVERLAP_DELAY_S = 1.0
 #: Seconds after which an unfinished import is logged. It is logged again whenever its time doubles.
 _SLOW_IMPORT_S = 10.0

@@ -15,9 +15,9 @@ from queue import Empty, SimpleQueue
 from raftd.client.blocking import Client, Job
 from raftd.errors import RaftdError
 from raftd.work.bridge import run_blocking
-from raftd.work.event_loop import call_in_loop, run_loop
 from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
+from raftd.work.loop.own_tasks import call_in_loop, run_loop
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
 from raftd.work.outcome import Attempt
 from raftd.work.recycling import Recycling

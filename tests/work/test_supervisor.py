@@ -155,6 +155,7 @@ if notes():
 """
 
 
+@pytest.mark.load
 def test_import_that_hangs_is_logged_and_does_not_delay_a_stop(queue, workers):
     (workers.directory / "hanging.py").write_text(HANGING_REPLACEMENT)
     queue.put(workers.tube, "a")
@@ -192,6 +193,7 @@ def test_exit_of_a_greenlet_fails_the_running_job(queue, workers):
     assert queue.peek(job).error == "SystemExit: 3"
 
 
+@pytest.mark.load
 def test_ignored_sighup_stays_ignored(queue, workers):
     """`nohup` starts a program in this way."""
     queue.put(workers.tube, "a")

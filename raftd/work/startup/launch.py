@@ -154,7 +154,7 @@ def _run(
 
     from raftd.work.async_worker import Tasks
     from raftd.work.commands.runner import CommandRunner
-    from raftd.work.event_loop import run_loop
+    from raftd.work.loop.own_tasks import run_loop
 
     tasks = Tasks(options, heartbeat)
     if argv:
