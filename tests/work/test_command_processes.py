@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from contextlib import suppress
 
 import pytest
 
 from raftd.testing.local_cluster import wait_for
+from raftd.work.commands import process_trees
 from tests.work.harness import has_exited, list_children
 
 #: Each process ignores SIGTERM, and can be found in only one way.
@@ -104,6 +107,18 @@ def test_background_process_of_a_finished_function_keeps_running(queue, workers)
     pid = int(workers.notes())
     assert not has_exited(pid)
     os.kill(pid, signal.SIGKILL)
+
+
+def test_guard_does_not_stop_itself_as_a_child_of_the_worker():
+    """The pipe of a dying worker closes while the guard is still its child."""
+    marker = f"test-{os.getpid()}"
+    script = f'echo "$RAFTD_RUN 0" | {sys.executable} -I -S {process_trees.__file__}; sleep 60'
+    worker = subprocess.Popen(["/bin/sh", "-c", script], env={"RAFTD_RUN": marker}, process_group=0)
+    try:
+        assert worker.wait(20) == -signal.SIGKILL
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(worker.pid, signal.SIGKILL)
 
 
 def test_killed_guard_is_replaced(queue, workers):

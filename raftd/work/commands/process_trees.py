@@ -75,7 +75,7 @@ def _find_members(trees: Collection[ProcessTree]) -> dict[int, int]:
     groups: dict[int, int] = {}
     while pending:
         tree, pid, group, start = pending.pop()
-        if pid not in groups:
+        if pid not in groups and pid != os.getpid():  # the guard is a child of the dying worker
             groups[pid] = group
             tree.members.add((pid, start))
             pending += [(tree, *child) for child in children[pid]]
