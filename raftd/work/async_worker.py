@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
+from queue import SimpleQueue
 from typing import Any
 
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.errors import RaftdError
-from raftd.work.executor import AttemptExecutor, current_attempt
+from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
+from raftd.work.loop.executor import AttemptExecutor
+from raftd.work.loop.own_tasks import start_own_task
 from raftd.work.options import (
     REPORT_TIMEOUT_S,
     JobFunction,
@@ -24,11 +27,9 @@ from raftd.work.options import (
     log,
 )
 from raftd.work.outcome import Attempt
-from raftd.work.policy_reader import PolicyReader
 from raftd.work.recycling import Recycling
-from raftd.work.reserving.burst import Burst
-from raftd.work.reserving.prefetch import Prefetcher
-from raftd.work.signals import handle_stop_signals, leave_signals_to_main_thread
+from raftd.work.reserving.source import JobSource
+from raftd.work.signals import handle_stop_signals, start_background_thread
 from raftd.work.stuck_calls import RESTART_ADVICE, STUCK_STATUS, AbandonedCalls, format_stack
 
 #: Seconds to wait for cancelled tasks after the grace period, and after a second signal.
@@ -52,20 +53,25 @@ class Tasks:
         self._options = options
         self._heartbeat = heartbeat
         self._recycling = Recycling(options, heartbeat)
-        self._stop_reserving: Callable[[], None] = lambda: None
         self._client = AsyncClient(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
-        self.policies = PolicyReader(self._client)
-        self._prefetcher: Prefetcher | None = None
+        self._failure_log = FailureLog(self._client)
+        self._source: JobSource
         self._abandoned = AbandonedCalls()
         self._executor = AttemptExecutor()
-        self._slots = asyncio.Semaphore(options.concurrency)
+        self._slots = asyncio.Semaphore(0)
+        #: The tasks that wait for functions and report their outcomes.
         self._tasks: set[asyncio.Task[None]] = set()
-        #: Attempts whose function has neither returned nor been abandoned.
-        self._calls: set[Attempt] = set()
+        #: Whether the grace period is over, and the worker has cancelled its tasks.
+        self._has_cancelled = False
+        #: Attempts whose function has neither returned nor been abandoned, and their `_tasks`.
+        self._calls: dict[Attempt, asyncio.Task[None]] = {}
         #: Set by the first signal, or when too many calls have been abandoned.
         self._stopping = asyncio.Event()
         self._second_signal = asyncio.Event()
         self._signals: list[int] = []
+        #: The delays and statuses of forced exits. With gevent, a signal handler must not start a
+        #: timer, which would block.
+        self._exits: SimpleQueue[tuple[float, int]] = SimpleQueue()
 
     @property
     def has_stuck_calls(self) -> bool:
@@ -80,19 +86,21 @@ class Tasks:
         loop = asyncio.get_running_loop()
         loop.set_default_executor(self._executor)
         handle_stop_signals(lambda number: self._signal(loop, number))
-        threading.Thread(target=self._watch_loop, args=(loop,), daemon=True).start()
+        start_background_thread(partial(self._watch_loop, loop))
+        start_background_thread(self._schedule_exits)
         self._options.log_start()
         async with self._client:
-            reserving = loop.create_task(self._reserve_jobs(functions))
-            stopping = loop.create_task(self._stopping.wait())
+            reserving = start_own_task(loop, self._reserve_jobs(functions))
+            stopping = start_own_task(loop, self._stopping.wait())
             await asyncio.wait({reserving, stopping}, return_when=asyncio.FIRST_COMPLETED)
+            stopping.cancel()
             reserving.cancel()
             with suppress(asyncio.CancelledError):
                 await reserving
             self._options.log_stop(len(self._tasks))
-            second_signal = loop.create_task(self._second_signal.wait())
+            second_signal = start_own_task(loop, self._second_signal.wait())
             await self._wait_for_tasks(self._options.grace_s, second_signal)
-            status = self._exit_status()
+            status, self._has_cancelled = self._exit_status(), True
             for task in self._tasks:
                 task.cancel("the worker is stopping")
             await self._wait_for_tasks(
@@ -101,6 +109,7 @@ class Tasks:
             for task in self._tasks:  # kill commands that ignored SIGTERM
                 task.cancel("the worker is stopping")
             await self._wait_for_tasks(_FORCED_EXIT_TIMEOUT_S)
+            second_signal.cancel()
         return status
 
     def _exit_status(self) -> int:
@@ -114,15 +123,18 @@ class Tasks:
         """Notify the event loop, and schedule a forced exit in case the loop is blocked."""
         self._signals.append(number)
         if len(self._signals) == 1:
-            exit_later(self._options.grace_s + 2 * _CANCEL_TIMEOUT_S, 128 + number)
+            self._exits.put((self._options.grace_s + 2 * _CANCEL_TIMEOUT_S, 128 + number))
             loop.call_soon_threadsafe(self._stopping.set)
         else:
-            exit_later(_CANCEL_TIMEOUT_S, 128 + number)
+            self._exits.put((_CANCEL_TIMEOUT_S, 128 + number))
             loop.call_soon_threadsafe(self._second_signal.set)
+
+    def _schedule_exits(self) -> None:
+        while True:
+            exit_later(*self._exits.get())
 
     def _watch_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Exit if the event loop stays blocked after a time limit. This runs in its own thread."""
-        leave_signals_to_main_thread()
         timeout_s = max(self._options.stop_timeout_s, _LOOP_CHECK_S)
         while not loop.is_closed():
             time.sleep(_LOOP_CHECK_S)  # a blocked loop sends no event
@@ -152,65 +164,50 @@ class Tasks:
             )
 
     async def _reserve_jobs(self, functions: Mapping[str, JobFunction]) -> None:
-        options = self._options
-        if options.is_burst:
-            burst = Burst(self._client, options.tubes, self.policies)
-            reserve, self._stop_reserving = burst.reserve, burst.stop
-        else:
-            jobs = self._client.jobs(
-                *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
-            )
-            reserve, self._stop_reserving = partial(anext, jobs, None), jobs.stop
-            if options.adapts_prefetch:
-                self._prefetcher = Prefetcher(self._client, jobs._subscription)
-                self._adjust_prefetch(self._prefetcher)
+        self._source = JobSource(self._client, self._options, self._heartbeat, self._slots.release)
+        self._adjust_source()
         try:
             while await self._slots.acquire() and self._recycling.allow_reserve():
-                if (job := await reserve()) is None:
+                if (job := await self._source.reserve()) is None:
                     break
                 self._start_task(self._run_job(job, functions[job.tube]))
                 if self._recycling.check_jobs():
-                    self._stop_reserving()
+                    self._source.stop()
             await self._wait_for_tasks(inf)  # only a signal limits the time of running functions
         finally:
-            self._stop_reserving()
+            self._source.stop()
 
-    def _adjust_prefetch(self, prefetcher: Prefetcher) -> None:
+    def _adjust_source(self) -> None:
         if not self._client.core.is_closed:
-            asyncio.get_running_loop().call_later(
-                prefetcher.adjust(), self._adjust_prefetch, prefetcher
-            )
+            asyncio.get_running_loop().call_later(self._source.adjust(), self._adjust_source)
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(coroutine)
+        task = start_own_task(asyncio.get_running_loop(), coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _run_job(self, job: AsyncJob, function: JobFunction) -> None:
-        attempt = Attempt(job)
-        current_attempt.set(attempt)
-        self._calls.add(attempt)
+        attempt, task = Attempt(job), asyncio.current_task()
+        assert task is not None
+        self._calls[attempt] = task
         self._heartbeat.call_started(attempt)
         await attempt.call_async(function, job, self._stop_call)
         if attempt not in self._calls:
             return  # abandoned
         self._call_ended(attempt)
-        task = asyncio.current_task()
-        assert task is not None
         # The function may have replaced the CancelledError with another exception.
-        is_interrupted = attempt.error is not None and task.cancelling() > 0
+        is_interrupted = attempt.error is not None and (self._has_cancelled or job.lost)
         if is_interrupted and not (job.cancelled or job.timed_out):
             await self._job_interrupted(job, attempt)
         else:
             await self._report(attempt, has_returned=True)
 
     def _call_ended(self, attempt: Attempt) -> None:
-        self._calls.remove(attempt)
+        del self._calls[attempt]
         self._heartbeat.call_ended(attempt)
-        if self._prefetcher is not None:
-            self._prefetcher.job_ended(attempt)
+        self._source.job_ended(attempt)
         if self._recycling.check_memory():
-            self._stop_reserving()
+            self._source.stop()
         self._slots.release()  # the next job does not wait for the commit of this outcome
 
     async def _report(self, attempt: Attempt, has_returned: bool) -> None:
@@ -221,7 +218,7 @@ class Tasks:
             attempt.warn("released because the worker is stopping")
             raise
         if attempt.log_outcome(problem, self._options.log_tracebacks):
-            await self.policies.log_consequences([attempt])
+            await self._failure_log.log_consequences([attempt])
 
     async def _job_interrupted(self, job: AsyncJob, attempt: Attempt) -> None:
         if job.lost:
@@ -244,8 +241,8 @@ class Tasks:
         for thread in self._executor.find_threads(attempt):
             self._abandoned.add(thread, description, partial(self._executor.runs, thread, attempt))
         if (task := attempt.task) is not None and attempt in self._calls:
+            self._tasks.discard(self._calls[attempt])
             self._call_ended(attempt)
-            self._tasks.discard(task)
             self._abandoned.add(task, description, lambda: not task.done())
             self._start_task(self._report(attempt, has_returned=False))
         if self._abandoned.is_full:

@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from math import inf
@@ -14,13 +15,13 @@ from queue import Empty, SimpleQueue
 from raftd.client.blocking import Client, Job
 from raftd.errors import RaftdError
 from raftd.work.bridge import run_blocking
+from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
+from raftd.work.loop.own_tasks import call_in_loop, run_loop
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
 from raftd.work.outcome import Attempt
-from raftd.work.policy_reader import PolicyReader
 from raftd.work.recycling import Recycling
-from raftd.work.reserving.burst import Burst
-from raftd.work.reserving.prefetch import Prefetcher
+from raftd.work.reserving.source import JobSource
 from raftd.work.signals import handle_stop_signals
 from raftd.work.stuck_calls import STUCK_STATUS, AbandonedCalls
 
@@ -60,11 +61,8 @@ class Threads:
         self._async_tubes = {tube for tube, function in functions.items() if is_async(function)}
         self._loop = asyncio.new_event_loop() if self._async_tubes else None
         self._client = Client(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
-        self._policies = PolicyReader(self._client)
-        #: Waits for the next job, and returns None when the worker stops.
-        self._reserve: Callable[[], Job | None] = lambda: None
-        self._stop_reserving: Callable[[], None] = lambda: None
-        self._prefetcher: Prefetcher | None = None
+        self._failure_log = FailureLog(self._client)
+        self._source: JobSource
         #: Attempts whose outcome has not been committed and logged yet.
         self._running: set[Attempt] = set()
         #: Attempts whose function has not returned. The thread that removes an attempt reports it.
@@ -101,43 +99,24 @@ class Threads:
         options.log_start()
         failure_logger = _start_daemon(self._log_consequences)
         if self._loop is not None:
-            _start_daemon(self._loop.run_forever)
+            _start_daemon(partial(run_loop, self._loop, asyncio.sleep(inf)))
+        self._source = JobSource(self._client, options, self._heartbeat, self._start_thread)
         try:
-            self._stop_reserving = self._start_reserving()
-            for _ in range(options.concurrency):
-                self._start_thread()
+            self._source.adjust()
             self._wait(lambda: self._is_stopping)
-            self._stop_reserving()
+            self._source.stop()
             options.log_stop(len(self._running))
             deadline_s = time.monotonic() + options.grace_s
             self._wait(lambda: len(self._signals) > 1 or time.monotonic() >= deadline_s)
             return self._exit_status()
+        except BaseException as error:  # gevent raises the SystemExit of any greenlet here
+            self._fail_calls(error)
+            raise
         finally:
             timeout_s = _FORCED_EXIT_TIMEOUT_S if self._running else _CLOSE_TIMEOUT_S
             self._failures.put(None)
             failure_logger.join(timeout_s)
             _start_daemon(self._client.close).join(timeout_s)
-
-    def _start_reserving(self) -> Callable[[], None]:
-        """Set `_reserve`. Return a function that stops reserving."""
-        options = self._options
-        if not options.is_burst:
-            jobs = self._client.jobs(
-                *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
-            )
-            self._reserve = partial(next, jobs, None)
-            if options.adapts_prefetch:
-                self._prefetcher = Prefetcher(self._client, jobs._subscription)
-            return jobs.stop
-        burst, lock = Burst(self._client, options.tubes, self._policies), threading.Lock()
-
-        def reserve() -> Job | None:
-            with lock:
-                job: Job | None = run_blocking(burst.reserve())
-                return job
-
-        self._reserve = reserve
-        return burst.stop
 
     def _start_thread(self, abandoned: Attempt | None = None) -> None:
         name = f"worker {next(self._thread_numbers)}"
@@ -148,15 +127,14 @@ class Threads:
 
         If a thread failed, re-raise its exception.
         """
-        check_s = 0.0
-        adjust_s = 0.0 if self._prefetcher is not None else inf
+        check_s = adjust_s = 0.0
         while (self._threads or self._running) and not is_over():
             if (now_s := time.monotonic()) >= check_s:
                 check_s = now_s + _CHECK_INTERVAL_S
                 self._replace_stuck_threads(now_s)
                 self._repeat_deletes(now_s)
-            if self._prefetcher is not None and now_s >= adjust_s:
-                adjust_s = now_s + self._prefetcher.adjust()
+            if now_s >= adjust_s:
+                adjust_s = now_s + self._source.adjust()
             try:
                 event = self._events.get(timeout=min(check_s, adjust_s) - now_s)
             except Empty:
@@ -180,8 +158,7 @@ class Threads:
             return
         if attempt.log_outcome(problem, self._options.log_tracebacks):
             self._failures.put(attempt)
-        if self._prefetcher is not None:
-            self._prefetcher.job_ended(attempt)
+        self._source.job_ended(attempt)
         self._running.discard(attempt)
         self._log_slots.release()
 
@@ -209,6 +186,13 @@ class Threads:
                 self._abandoned.add(attempt.task or thread, description, thread.is_alive)
                 self._start_thread(attempt)
 
+    def _fail_calls(self, error: BaseException) -> None:
+        """Fail the running jobs. Closing the client would release them, as after a stop signal."""
+        self._source.stop()
+        for attempt in list(self._calls):
+            with suppress(RaftdError):
+                attempt.job.fail(error, default_backoff=True, wait=False)
+
     def _exit_status(self) -> int:
         """Log the unfinished jobs that are about to be released, and return the exit status."""
         for attempt in list(self._running):
@@ -223,7 +207,7 @@ class Threads:
         """Read policies in this thread, because the main thread must not wait for the cluster."""
         while True:
             batch = [self._failures.get() for _ in range(max(1, self._failures.qsize()))]
-            run_blocking(self._policies.log_consequences(filter(None, batch)))
+            run_blocking(self._failure_log.log_consequences(filter(None, batch)))
             if batch[-1] is None:
                 return
 
@@ -243,9 +227,9 @@ class Threads:
     def _next_job(self) -> Job | None:
         if self._abandoned.is_full or not self._recycling.allow_reserve():
             return None
-        job = self._reserve()
+        job: Job | None = self._source.reserve()
         if job is not None and self._recycling.check_jobs():
-            self._stop_reserving()
+            self._source.stop()
         return job
 
     def _run_job(self, job: Job) -> bool:
@@ -255,7 +239,7 @@ class Threads:
         self._heartbeat.call_started(attempt)
         self._calls[attempt] = threading.current_thread()
         if self._loop is not None and job.tube in self._async_tubes:
-            asyncio.run_coroutine_threadsafe(attempt.call_bridged(function), self._loop).result()
+            call_in_loop(self._loop, attempt.call_bridged(function))
         else:
             attempt.call(function)
         if self._calls.pop(attempt, None) is None:
@@ -270,7 +254,7 @@ class Threads:
             self._events.put((attempt, problem))
 
         if self._recycling.check_memory():
-            self._stop_reserving()
+            self._source.stop()
         attempt.conclude(self._options.retry_delay_s, has_returned)
         self._log_slots.acquire()
         if is_reserved := attempt.job.is_held:
