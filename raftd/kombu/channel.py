@@ -117,6 +117,8 @@ class Channel(virtual.Channel):
         self._consumed: set[str] = set()  # auto-delete queues that this channel has consumed
         self._exclusive: set[str] = set()  # queues that are deleted with the channel
         self._unfinished: dict[str, Job] = {}  # by delivery tag
+        self._earlier: set[str] = set()  # the tags of those that precede the subscription
+        self._subscribed_prefetch = 0  # the part of the prefetch count that the subscription has
         self._reports: dict[str, AttemptReport] = {}  # for these jobs, by delivery tag
         self._is_refused = False  # whether the channel pauses after a refused subscription
 
@@ -232,10 +234,7 @@ class Channel(virtual.Channel):
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
     ) -> None:
         super().basic_qos(prefetch_size, prefetch_count, apply_global)
-        if self._takes_turns:
-            self._transport.wake()
-        elif self._jobs is not None:
-            self._jobs.set_prefetch(self._prefetch)
+        self._transport.wake()
 
     @property
     def _takes_turns(self) -> bool:
@@ -244,10 +243,6 @@ class Channel(virtual.Channel):
         A subscription prefers its first tube, so each message then needs a new subscription.
         """
         return self.queue_order_strategy == "round_robin" and len(self._active_queues) > 1
-
-    @property
-    def _prefetch(self) -> int:
-        return min(self.qos.prefetch_count or _PREFETCH, MAX_PREFETCH)
 
     def set_concurrency(self, concurrency: int) -> None:
         """Declare the number of messages that the consumer processes at the same time."""
@@ -278,12 +273,24 @@ class Channel(virtual.Channel):
         if self.connection is not None:  # Celery also cancels consumers of closed channels
             self.connection.wake()
 
-    def _subscribe(self) -> Jobs:
+    def _update_subscription(self) -> None:
+        """Subscribe with the part of the prefetch count that earlier messages do not occupy."""
+        if self._jobs is None:
+            self._earlier = set(self._unfinished)
+        self._earlier = {tag for tag in self._earlier if tag in self._unfinished}
+        prefetch = min(self.qos.prefetch_count or _PREFETCH, MAX_PREFETCH) - len(self._earlier)
+        if self._takes_turns:
+            prefetch = min(prefetch, 1)
+        if self._jobs is None:
+            self._jobs = self._subscribe(prefetch) if prefetch > 0 else None
+        elif prefetch != self._subscribed_prefetch:
+            self._jobs.set_prefetch(max(1, prefetch))
+        self._subscribed_prefetch = prefetch
+
+    def _subscribe(self, prefetch: int) -> Jobs:
         self._subscribed = {self.find_tube(queue): queue for queue in self._active_queues}
         jobs = self._client.jobs(
-            *self._subscribed,
-            prefetch=1 if self._takes_turns else self._prefetch,
-            auto_start=not celery_worker_started.is_set(),
+            *self._subscribed, prefetch=prefetch, auto_start=not celery_worker_started.is_set()
         )
         jobs.on_arrival(self.connection.wake)
         return jobs
@@ -294,10 +301,7 @@ class Channel(virtual.Channel):
             return False
         if self._transport.session != self._session:
             raise Unreachable("the cluster has ended the session and released its messages")
-        if self._jobs is None:
-            if self._takes_turns and len(self._unfinished) >= self._prefetch:
-                return False
-            self._jobs = self._subscribe()
+        self._update_subscription()
         while self._jobs is not None and (job := self._take(self._jobs)) is not None:
             queue = self._subscribed[job.tube]
             if self._takes_turns:
@@ -378,7 +382,7 @@ class Channel(virtual.Channel):
         if (job := self._unfinished.pop(tag, None)) is not None:
             self._reports.pop(tag, None)
             method(job, *arguments, wait=False)
-            if self._takes_turns:
+            if tag in self._earlier:
                 self._transport.wake()
 
     def _restore(self, message: Any) -> None:

@@ -29,6 +29,9 @@ from raftd.client.url_parameters import without_secrets
 from raftd.kombu.channel import Channel
 from raftd.kombu.routes import Lifetime, Routes, SessionKey
 
+#: Seconds after which the delivery of a backlog yields to the event loop.
+_DELIVERY_S = 0.01
+
 
 def _find_url(connection: Any) -> str:
     """Return the current URL of a kombu connection. Raises ValueError.
@@ -158,10 +161,17 @@ class Transport(virtual.Transport):
         loop.add_reader(self._wakeup_reader, self._readable)
 
     def _readable(self) -> None:
+        """Deliver messages for a limited time, and then return to the event loop.
+
+        Celery's `solo` pool runs its tasks in this call, and notices a request to stop only later.
+        """
         with suppress(BlockingIOError):
             self._wakeup_reader.recv(4096, socket.MSG_DONTWAIT)
+        until_s = monotonic() + _DELIVERY_S
         while self._deliver_next():
-            pass
+            if monotonic() >= until_s:
+                self.wake()
+                return
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         return uri if include_password else without_secrets(uri)

@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from unittest.mock import patch
@@ -132,6 +132,30 @@ def test_round_robin_obeys_the_prefetch_count(node_url, raftd):
             connection.drain_events(timeout=20)
             assert [message.payload for message in messages] == [0, 1, "b"]
             bodies(messages[1:])
+
+
+def test_prefetch_count_includes_the_messages_of_earlier_queues(connection, raftd):
+    first, second = (kombu.Queue(f"q{uuid4()}") for _ in range(2))
+    for queue in (first, first, second, second):
+        connection.Producer().publish("message", routing_key=queue.name, declare=[queue])
+    messages = []
+
+    def count_messages():
+        with suppress(TimeoutError):
+            while True:
+                connection.drain_events(timeout=0.2)
+        return len(messages)
+
+    with connection.Consumer([first], on_message=messages.append, prefetch_count=2) as consumer:
+        wait_for(lambda: count_messages() == 2)
+        consumer.add_queue(second)
+        consumer.consume()
+        assert count_messages() == 2
+        messages[0].ack()
+        wait_for(lambda: count_messages() == 3)
+        assert raftd.stats(second.name).ready == 1
+        messages[1].ack()
+        wait_for(lambda: count_messages() == 4)
 
 
 def test_unknown_order_strategy_is_rejected(node_url):
