@@ -17,8 +17,11 @@ task. `task_results.py` defines the stored data, which `backend.py` and `worker.
 
 from __future__ import annotations
 
-from raftd.django.backend import RaftdBackend
-from raftd.django.task import RaftdTask, RaftdTaskContext
-from raftd.django.worker import run_task
+from raftd.client.brokers.versions import check_imports
+
+with check_imports("django"):
+    from raftd.django.backend import RaftdBackend
+    from raftd.django.task import RaftdTask, RaftdTaskContext
+    from raftd.django.worker import run_task
 
 __all__ = ["RaftdBackend", "RaftdTask", "RaftdTaskContext", "run_task"]

@@ -15,15 +15,19 @@ Read the files in this order:
 
 from __future__ import annotations
 
-from contextlib import suppress
 from importlib import import_module
+from importlib.util import find_spec
 
-from raftd.kombu.channel import Channel, QoS
-from raftd.kombu.names import from_tube, to_tube
-from raftd.kombu.transport import Transport
+from raftd.client.brokers.versions import check_imports
+
+with check_imports("kombu"):
+    from raftd.kombu.channel import Channel, QoS
+    from raftd.kombu.names import from_tube, to_tube
+    from raftd.kombu.transport import Transport
+
+    import_module("raftd.client.brokers.kombu_plugin")  # even if raftd has no package metadata
 
 __all__ = ["Channel", "QoS", "Transport", "from_tube", "to_tube"]
 
-import_module("raftd.client.brokers.kombu_plugin")  # even if raftd has no package metadata
-with suppress(ImportError):  # kombu can be used without Celery
-    import_module("raftd.celery.signals")
+if find_spec("celery") is not None:  # kombu can be used without Celery
+    import_module("raftd.celery")
