@@ -18,9 +18,14 @@ def correct_pool(consumer: Any) -> None:
     pool = consumer.pool
     if not isinstance(pool, prefork.TaskPool):
         pool.on_apply = partial(_apply, pool.on_apply)
-        consumer.shutdown = partial(_shut_down, consumer, consumer.shutdown)
     elif pool.flush is not None:
         pool.flush = partial(_flush, pool.flush)
+
+
+def find_size(pool: Any) -> int:
+    """Return the number of tasks that a pool can run at the same time."""
+    # Before Celery 5.7, `num_processes` of the gevent pool is the number of running tasks.
+    return pool._pool.size if pool.is_green else pool.num_processes
 
 
 def _flush(flush: Any) -> None:
@@ -35,8 +40,20 @@ def _flush(flush: Any) -> None:
     tasks.update({id: task for id, task in sent.items() if not task.ready()})
 
 
-def _apply(apply: Callable[..., Any], trace: Any, *arguments: Any, **options: Any) -> Any:
-    return apply(partial(_trace, trace), *arguments, **options)
+def _apply(
+    apply: Callable[..., Any], trace: Any, *arguments: Any, callback: Any, **options: Any
+) -> Any:
+    on_return = partial(_task_returned, callback)
+    return apply(partial(_trace, trace), *arguments, callback=on_return, **options)
+
+
+def _task_returned(callback: Callable[..., Any], result: Any) -> Any:
+    """Pass the outcome of a task to its request.
+
+    After an exception such as SystemExit, the pool passes a bare WorkerLostError, which the request
+    cannot unpack.
+    """
+    return callback((1, result, 0.0) if isinstance(result, ExceptionInfo) else result)
 
 
 def _trace(trace: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
@@ -51,9 +68,3 @@ def _trace(trace: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
     except Exception:  # result backends and signal handlers can raise any exception
         log.exception("could not process the outcome of a task")
         return 1, ExceptionInfo(), 0.0
-
-
-def _shut_down(consumer: Any, shut_down: Callable[[], None]) -> None:
-    """Send the acknowledgements of the last tasks, which Celery 5.3 omits."""
-    consumer.perform_pending_operations()
-    shut_down()

@@ -1,4 +1,4 @@
-"""Signal handlers for Celery workers that use raftd. The transport and the backend import them.
+"""Signal handlers for Celery workers that use raftd.
 
 A task runs in a pool process, but the main process acknowledges it. To keep a task that could not
 publish a message, the pool process fails or buries the job with its token, before it reports the
@@ -7,19 +7,23 @@ result. The acknowledgement then has no effect.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
+from operator import attrgetter
 from typing import Any, NamedTuple
 from weakref import ref
 
 from celery import signals, states
-from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+from celery.exceptions import SoftTimeLimitExceeded, WorkerShutdown
 from kombu.exceptions import EncodeError
 
+from raftd.celery.acknowledgements import acknowledge_promptly
 from raftd.celery.expiry import skip_if_expired
+from raftd.celery.pools import correct_pool, find_size
 from raftd.celery.reports import report_outcome, task_retried, task_revoked
-from raftd.client import Client, Job, RaftdError, StaleToken
+from raftd.client import Client, RaftdError, StaleToken
 from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.follow_ups import (
     TaskAttempt,
@@ -35,8 +39,16 @@ from raftd.client.brokers.support import (
     event_exchanges,
     fail_job,
 )
+from raftd.client.brokers.versions import describe_mismatch
 from raftd.client.calls.puts import is_follow_up
 
+log = logging.getLogger("raftd.celery")
+
+#: The methods of a request that this package overrides. Celery would ignore an outdated override.
+_REQUEST_METHODS = (
+    *("acknowledge", "reject", "revoked"),
+    *("on_accepted", "on_failure", "on_success", "on_timeout"),
+)
 _early_ack_warning = EarlyAckWarning("set task_acks_late")
 
 
@@ -68,11 +80,29 @@ def _completes_chord(task: Any) -> bool:
 # -- the main process ---------------------------------------------------------------------------
 
 
+def _stop_on_error(handler: Callable[..., None]) -> Callable[..., None]:
+    """Stop the worker if a signal handler fails. Celery would run tasks without its protection."""
+
+    @wraps(handler)
+    def handle(**options: Any) -> None:
+        try:
+            handler(**options)
+        except Exception as error:
+            log.critical("%s", describe_mismatch("celery", error), exc_info=True)
+            raise WorkerShutdown(1) from error
+
+    return handle
+
+
+@_stop_on_error
 def _worker_created(**options: Any) -> None:
     """Extend `inspect scheduled`, and enable mingle, which tells a worker the revoked tasks."""
-    from raftd.celery.mingle import enable_mingle  # only workers need Celery's consumer
+    from celery.worker.request import Request  # only workers need these modules
+
+    from raftd.celery.mingle import enable_mingle
     from raftd.celery.scheduled import extend_command
 
+    attrgetter(*_REQUEST_METHODS)(Request)
     enable_mingle()
     extend_command()
     celery_worker_created.set()
@@ -82,13 +112,12 @@ def _beat_started(**options: Any) -> None:
     is_follow_up.set(False)  # the scheduler is a producer, even if it is embedded in a worker
 
 
+@_stop_on_error
 def _worker_started(sender: Any, **options: Any) -> None:
     event_exchanges.add(sender.app.conf.event_exchange)
     celery_worker_created.set()  # with another broker, this module is imported after `worker_init`
     celery_worker_started.set()
     if _is_raftd(sender.connection.transport):
-        from raftd.celery.pools import correct_pool  # only workers need Celery's pools
-
         correct_pool(sender)
         signals.task_revoked.connect(partial(_task_revoked, ref(sender)), weak=False)
 
@@ -99,45 +128,23 @@ def _task_revoked(find_consumer: Callable[[], Any], request: Any, **options: Any
         task_revoked(tasks.channel, request)
 
 
+@_stop_on_error
 def _task_received(sender: Any, request: Any, **options: Any) -> None:
     channel = request.message.channel
     if not _is_raftd(getattr(channel, "connection", None)):
         return
     # Report the pool size, so that prefetched tasks incur no failed attempt in a crash.
     has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order
-    channel.set_concurrency(MAX_PREFETCH if has_rate_limits else sender.pool.num_processes)
+    channel.set_concurrency(MAX_PREFETCH if has_rate_limits else find_size(sender.pool))
     job = _JobKey(*map(int, request.message.delivery_tag.split(".")))
     request.request_dict["properties"] = {**request.message.properties, "raftd_job": job}
-    request.on_timeout = partial(_time_limit_exceeded, ref(request))
     if held := channel.find_job(request.message.delivery_tag):
         report_outcome(request, held)
-    if held and held.time_limit:
-        request.on_accepted = partial(_task_accepted, ref(request), held)
+    acknowledge_promptly(request)
     if held and held._reservation.job.ttl_left_ms is not None:
         skip_if_expired(request, sender.pool)
     if held and not request.task.acks_late:
         _early_ack_warning.check(channel.connection.raftd, held.tube)
-
-
-def _task_accepted(find_request: Callable[[], Any], job: Job, *arguments: Any) -> None:
-    """Start the time limit of a job when the pool starts its task."""
-    job.start()
-    request = find_request()
-    type(request).on_accepted(request, *arguments)
-
-
-def _time_limit_exceeded(find_request: Callable[[], Any], soft: bool, timeout: float) -> None:
-    """Bury a task that exceeded its hard time limit: it may have been waiting to publish.
-
-    Celery's signals are too late for this: it sends none if it cannot store the failure.
-    """
-    request = find_request()
-    task = request.task
-    # Celery 5.7 has introduced a separate setting for timeouts.
-    if not soft and getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout):
-        message = request.message
-        message.channel.finish(message.delivery_tag, Job.bury, TimeLimitExceeded(timeout))
-    type(request).on_timeout(request, soft, timeout)
 
 
 # -- the pool -----------------------------------------------------------------------------------

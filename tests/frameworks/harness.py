@@ -57,11 +57,12 @@ def kill(worker):
 class CeleryWorker:
     """A node, a worker, and an application that sends tasks."""
 
-    def __init__(self, directory, stack):
+    def __init__(self, directory, stack, session_timeout_ms=60_000):
         import celery
 
         self.directory, self.stack = directory, stack
-        self.cluster = stack.enter_context(LocalCluster(directory, 1, session_timeout_ms=60_000))
+        cluster = LocalCluster(directory, 1, session_timeout_ms=session_timeout_ms)
+        self.cluster = stack.enter_context(cluster)
         self.url = url(self.cluster)
         self.queue = stack.enter_context(Client(self.url))
         self.app = stack.enter_context(

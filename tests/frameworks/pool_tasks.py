@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import time
 from pathlib import Path
+from pkgutil import resolve_name
 
 from celery import Celery, signals
+from celery.exceptions import Reject
 
 from raftd.client.brokers import follow_ups
 from raftd.client.drivers.base import Driver
@@ -19,6 +22,9 @@ follow_ups.ROOM_TIMEOUT_S = app.conf.get("room_timeout_s", follow_ups.ROOM_TIMEO
 if timeout_s := app.conf.get("client_timeout_s"):
     for driver in (Driver, ThreadDriver):
         driver.__init__.__kwdefaults__["timeout"] = timeout_s
+if missing_name := app.conf.get("missing_name"):
+    owner, _, attribute = missing_name.rpartition(".")
+    delattr(resolve_name(owner), attribute)
 
 
 @app.task(name="work")
@@ -34,6 +40,17 @@ def work(name, is_blocked=False):
 @app.task(name="fail", ignore_result=True)
 def fail():
     raise ValueError
+
+
+@app.task(name="crash")
+def crash():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task(name="raise")
+def raise_error(name):
+    errors = {"exit": SystemExit(2), "memory": MemoryError(), "requeue": Reject("later", True)}
+    raise errors[name]
 
 
 @app.task(name="pay", autoretry_for=(KeyError,), max_retries=1, default_retry_delay=0)

@@ -20,10 +20,22 @@ pytestmark = pytest.mark.load
 WAIT_S = 60
 
 
+RECOMMENDED = {
+    "task_acks_late": True,
+    "task_reject_on_worker_lost": True,
+    "worker_prefetch_multiplier": 1,
+}
+
+
 @pytest.fixture
-def worker(tmp_path):
+def worker(tmp_path, request):
     with ExitStack() as stack:
-        yield CeleryWorker(tmp_path, stack)
+        yield CeleryWorker(tmp_path, stack, **getattr(request, "param", {}))
+
+
+short_sessions = pytest.mark.parametrize(
+    "worker", [{"session_timeout_ms": 1_000}], ids=["short sessions"], indirect=True
+)
 
 
 @pytest.mark.parametrize("acks_late", [False, True])
@@ -52,6 +64,68 @@ def test_shutdown_acknowledges_the_last_task_of_a_thread(worker):
     (worker.directory / "last").touch()
     assert worker.process.wait(WAIT_S) == 0
     assert worker.count_jobs() == 0
+
+
+def test_solo_pool_starts_no_task_after_sigterm(worker):
+    for name in ("first", "second", "third"):
+        worker.send(name, name == "first")
+    worker.start("--pool=solo", task_acks_late=True)
+    worker.wait_for_text("started", "first")
+    worker.process.terminate()
+    worker.wait_for_text("worker.log", "Warm shutdown")
+    (worker.directory / "first").touch()
+    assert worker.process.wait(WAIT_S) == 0
+    assert (worker.read("started").split(), worker.count_jobs()) == (["first"], 2)
+
+
+def find_failures(worker):
+    """Return the number of failed attempts of each job, once the worker's session has ended."""
+    assert worker.process.wait(WAIT_S) == -signal.SIGKILL
+    wait_for(lambda: not worker.queue.stats("celery").reserved, WAIT_S, "the end of the session")
+    return [job.attempts for job in worker.queue.find("celery")]
+
+
+@short_sessions
+@pytest.mark.parametrize("pool", ["solo", "threads"])
+def test_crash_does_not_count_against_a_task_that_has_finished(worker, pool):
+    worker.send("first")
+    worker.app.send_task("crash")
+    worker.send("prefetched")
+    worker.start(f"--pool={pool}", task_acks_late=True)
+    assert find_failures(worker) == [1, 0]
+
+
+@short_sessions
+def test_crash_counts_against_the_running_tasks_of_gevent(worker):
+    pytest.importorskip("gevent", reason="requires gevent: pip install gevent")
+    worker.start("--pool=gevent", "--concurrency=2", task_acks_late=True)
+    worker.send("running", True)
+    worker.wait_for_text("started", "running")
+    worker.app.send_task("crash")
+    assert find_failures(worker) == [1, 1]
+
+
+def test_tasks_that_keep_failing_let_other_tasks_run(worker):
+    worker.app.send_task("crash")
+    worker.app.send_task("raise", ["requeue"])
+    worker.send("healthy")
+    worker.start(worker_lost_wait=0.1, **RECOMMENDED)
+    worker.wait_for_text("started", "healthy")
+    crashed, requeued, *_ = worker.queue.find("celery")
+    assert "WorkerLostError" in crashed.error
+    assert "Reject" in requeued.error
+
+
+def test_exception_that_celery_does_not_handle_is_a_failed_attempt(worker):
+    worker.queue.set_policy("celery", {"max_attempts": 1})
+    worker.app.send_task("raise", ["exit"])
+    worker.app.send_task("raise", ["memory"])
+    worker.send("healthy")
+    worker.start("--pool=threads", **RECOMMENDED)
+    worker.wait_for_text("started", "healthy")
+    exited, out_of_memory = worker.queue.find("celery", state="buried")
+    assert "SystemExit(2)" in exited.error
+    assert "MemoryError" in out_of_memory.error
 
 
 def test_task_that_expires_during_an_outage_does_not_repeat_other_tasks(worker):

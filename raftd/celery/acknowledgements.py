@@ -1,0 +1,88 @@
+"""The acknowledgement of a task, which is sent as soon as Celery has handled its start or end.
+
+Celery leaves acknowledgements to its event loop, and most pools start the next task first. If that
+task killed the worker, the cluster would count the failure against a task that has finished.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import lru_cache, partial
+from typing import Any
+
+from celery.exceptions import TimeLimitExceeded
+
+from raftd.client import Job
+
+
+def acknowledge_promptly(request: Any) -> None:
+    """Extend a request that the worker has just received."""
+    base: Any = type(request)
+    request.__class__ = _add_acknowledgements(base)
+
+
+@lru_cache(4_096)
+def _add_acknowledgements(base: Any) -> type:
+    class Request(base):
+        """Celery's own acknowledgement follows later, and has no effect on the job."""
+
+        #: Sends the acknowledgement or rejection on which Celery has decided.
+        raftd_send: Callable[[], None] | None = None
+
+        def acknowledge(self) -> None:
+            if not self.acknowledged:
+                self.raftd_send = partial(self.message.channel.basic_ack, self.message.delivery_tag)
+            super().acknowledge()
+
+        def reject(self, requeue: bool = False) -> None:
+            if not self.acknowledged:
+                channel, tag = self.message.channel, self.message.delivery_tag
+                self.raftd_send = partial(channel.basic_reject, tag, requeue)
+            super().reject(requeue)
+
+        def on_accepted(self, *arguments: Any) -> None:
+            if job := self.message.channel.find_job(self.message.delivery_tag):
+                job.start()
+            super().on_accepted(*arguments)
+            if self.raftd_send is not None:
+                self.raftd_send()
+
+        def on_success(self, *arguments: Any, **options: Any) -> Any:
+            """Handle the return of a task from the pool, even if the task has failed."""
+            with _end_attempt(self):
+                return super().on_success(*arguments, **options)
+
+        def on_timeout(self, soft: bool, timeout: float) -> Any:
+            if soft:
+                return super().on_timeout(soft, timeout)
+            _bury_after_time_limit(self, timeout)
+            with _end_attempt(self):
+                return super().on_timeout(soft, timeout)
+
+    return Request
+
+
+@contextmanager
+def _end_attempt(request: Any) -> Iterator[None]:
+    """Send the decision that Celery makes in the block. Without one, record a failed attempt.
+
+    The job would otherwise stay reserved, and occupy the place of another task in the prefetch.
+    """
+    try:
+        yield
+    finally:
+        request.reject(requeue=True)  # no effect after a decision
+        if request.raftd_send is not None:
+            request.raftd_send()
+
+
+def _bury_after_time_limit(request: Any, timeout_s: float) -> None:
+    """Bury a task that Celery would acknowledge: it may have been waiting to publish.
+
+    Celery's signals are too late for this: it sends none if it cannot store the failure.
+    """
+    task, message = request.task, request.message
+    # Celery 5.7 has introduced a separate setting for timeouts.
+    if getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout):
+        message.channel.finish(message.delivery_tag, Job.bury, TimeLimitExceeded(timeout_s))
