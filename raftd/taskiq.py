@@ -18,19 +18,7 @@ from time import monotonic
 from typing import Any
 from uuid import uuid4
 
-from taskiq import (
-    AckableMessage,
-    AsyncBroker,
-    AsyncResultBackend,
-    BrokerMessage,
-    TaskiqMessage,
-    TaskiqMiddleware,
-    TaskiqResult,
-)
-from taskiq.depends.progress_tracker import TaskProgress
-from taskiq.exceptions import NoResultError, ResultGetError
-
-from raftd.client import AsyncClient, AsyncJob, NotAuthorized, RaftdError, ResultGone
+from raftd.client import AsyncClient, AsyncJob, AsyncJobs, NotAuthorized, RaftdError, ResultGone
 from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.follow_ups import (
     TaskAttempt,
@@ -52,7 +40,27 @@ from raftd.client.brokers.reports import (
 )
 from raftd.client.brokers.result_links import Ending, ResultLinks, is_connected_to
 from raftd.client.brokers.result_store import AsyncResultStore
-from raftd.client.brokers.support import REFUSED_RETRY_S, SILENCE_LIMIT_S, TASK_TTR_S, check_ttl
+from raftd.client.brokers.support import (
+    MAX_PREFETCH,
+    REFUSED_RETRY_S,
+    SILENCE_LIMIT_S,
+    TASK_TTR_S,
+    check_ttl,
+)
+from raftd.client.brokers.versions import check_imports
+
+with check_imports("taskiq"):
+    from taskiq import (
+        AckableMessage,
+        AsyncBroker,
+        AsyncResultBackend,
+        BrokerMessage,
+        TaskiqMessage,
+        TaskiqMiddleware,
+        TaskiqResult,
+    )
+    from taskiq.depends.progress_tracker import TaskProgress
+    from taskiq.exceptions import NoResultError, ResultGetError
 
 log = logging.getLogger("raftd.taskiq")
 
@@ -75,15 +83,40 @@ def _finish_later(call: Coroutine[Any, Any, None]) -> None:
     task.add_done_callback(_finishing.discard)
 
 
+class _RunningJobs:
+    """The jobs of a subscription whose tasks have started.
+
+    Taskiq takes jobs before it starts them, and a crash must not count against those that wait.
+    """
+
+    def __init__(self, jobs: AsyncJobs) -> None:
+        self._jobs = jobs
+        self._tokens: set[int] = set()
+        self._peak = 1
+        jobs.set_concurrency(self._peak)
+
+    def add(self, job: AsyncJob) -> None:
+        self._tokens.add(job.token)
+        if self._peak < len(self._tokens) <= MAX_PREFETCH:
+            self._peak = len(self._tokens)
+            self._jobs.set_concurrency(self._peak)
+
+    def discard(self, job: AsyncJob) -> None:
+        self._tokens.discard(job.token)
+
+
 class _Attempt(TaskAttempt):
     """One execution of a task, including its middleware."""
 
-    def __init__(self, client: AsyncClient, job: AsyncJob) -> None:
+    def __init__(self, client: AsyncClient, job: AsyncJob, running: _RunningJobs) -> None:
         super().__init__()
         self._client = client
+        self._running = running
         self._started_s, self._acknowledged_s = monotonic(), inf
         self._job = job
         self._runner: asyncio.Task[Any] | None = None
+        #: The reason why Taskiq skips the message, from the start until it has found the task.
+        self.skip_reason = ""
         #: The id of the task, once its function has returned or raised an exception.
         self.ended_id: str | None = None
         #: The exception that the function has raised.
@@ -99,8 +132,10 @@ class _Attempt(TaskAttempt):
                 _finish_later(self._job.release(wait=False))
                 raise asyncio.CancelledError
             self._runner, self._started_s = runner, monotonic()
+            self.skip_reason = "not a Taskiq message"
             runner.add_done_callback(self._runner_ended)
             set_attempt(self)
+            self._running.add(self._job)
             self._job.start()
 
     def function_ended(self, message: TaskiqMessage) -> None:
@@ -123,7 +158,7 @@ class _Attempt(TaskAttempt):
         return describe_attempt(outcome, *self._ending, self.exception, retry_id=self.retry_id)
 
     async def acknowledge(self) -> None:
-        """Delete the job, unless the task could not publish a message."""
+        """Delete the job, unless the task was skipped or could not publish a message."""
         if self._runner is not None:
             self._runner.remove_done_callback(self._runner_ended)
         self._acknowledged_s = monotonic()
@@ -143,14 +178,14 @@ class _Attempt(TaskAttempt):
             return  # the worker is stopping, which releases the job
         if (exception := runner.exception()) is not None:
             log.error("job %d failed outside of its task", self._job.id, exc_info=exception)
-        elif self.ended_id is None:  # Taskiq 0.12 does not acknowledge a message that it skips
-            _finish_later(self._job.bury("the task is unknown, or the message invalid", wait=False))
-        # Otherwise, the task has succeeded and may still be acknowledged manually.
-        if (exception := exception or self.exception) is not None:
+        # Taskiq 0.12 does not acknowledge a message that it skips. A task that has succeeded may
+        # still be acknowledged manually.
+        if (exception := exception or self.exception) is not None or self.skip_reason:
             _finish_later(self._finish(exception))
 
     async def _finish(self, exception: BaseException | None) -> None:
         self.can_repeat = False
+        self._running.discard(self._job)
         if self.error is not None and self.ended_id is not None:
             text = report_unpublished(self._job.id, self.error)
             if is_temporary(self.error):
@@ -159,6 +194,8 @@ class _Attempt(TaskAttempt):
                 await self._job.bury(text, wait=False)
         elif exception is not None:
             await self._job.fail(exception, default_backoff=True, wait=False)
+        elif self.skip_reason:
+            await self._job.bury(self.skip_reason, wait=False)
         else:
             self._is_report_due = self._ending is None
             await delete_reported(self._job, self._describe())
@@ -268,6 +305,12 @@ class RaftdBroker(AsyncBroker):
         await super().shutdown()
         await self._clients.close()
 
+    def find_task(self, task_name: str) -> Any:
+        task = super().find_task(task_name)
+        if (attempt := _find_attempt()) is not None and attempt.skip_reason:
+            attempt.skip_reason = f"unknown task {task_name!r}" if task is None else ""
+        return task
+
     async def kick(self, message: BrokerMessage) -> None:
         """Put a task into the queue."""
         client, options = await self._clients.get(), _find_job_options(message.labels)
@@ -287,13 +330,17 @@ class RaftdBroker(AsyncBroker):
             self.add_middlewares(_Outcome())  # after a task, Taskiq calls the last middleware first
         client = await self._clients.get()
         while True:
+            jobs = client.jobs(self._tube, prefetch=self._prefetch, auto_start=False)
+            running = _RunningJobs(jobs)
             try:
-                async for job in client.jobs(self._tube, prefetch=self._prefetch, auto_start=False):
-                    attempt = _Attempt(client, job)
+                async for job in jobs:
+                    attempt = _Attempt(client, job, running)
                     yield _Message(data=job.body, ack=attempt.acknowledge, attempt=attempt)
                 return
             except NotAuthorized as error:  # Taskiq would restart the process, and abort its tasks
                 log.error("cannot reserve jobs in tube %s: %s", self._tube, error)
+            finally:
+                jobs.stop()
             await asyncio.sleep(REFUSED_RETRY_S)
 
 

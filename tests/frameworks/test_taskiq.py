@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import nullcontext
+from uuid import uuid4
 
 import pytest
 
@@ -268,16 +269,39 @@ async def run_next_task(broker):
     await asyncio.create_task(Receiver(broker, max_async_tasks=1).callback(await anext(messages)))
 
 
-def test_unknown_task_does_not_stay_reserved(node_url, raftd):
-    broker = RaftdBroker(node_url, tube="taskiq-unknown")
-    id = raftd.put("taskiq-unknown", "not a task")
+@pytest.mark.parametrize("error", ["unknown task 'new'", "not a Taskiq message"])
+def test_skipped_message_is_buried(node_url, raftd, error):
+    tube = f"q{uuid4()}"
+    broker, sender = (RaftdBroker(node_url, tube=tube) for _ in range(2))
 
     async def run():
-        async with broker:
+        async with broker, sender:
+            if "unknown" in error:
+                await sender.task("new")(lambda: None).kiq()
+            else:
+                raftd.put(tube, "not a task")
+            id = raftd.peek_next(tube).id
             await run_next_task(broker)
             await asyncio.to_thread(raftd.wait, id, 10)
 
     asyncio.run(run())
+    assert [job.error for job in raftd.find(tube, state="buried")] == [error]
+
+
+def test_only_tasks_that_have_started_are_in_progress(node_url, raftd):
+    """If the worker crashes, the cluster counts a failed attempt for the jobs in progress."""
+    broker = RaftdBroker(node_url, tube="taskiq-started")
+    raftd.put_many("taskiq-started", ["a", "b", "c"])
+
+    async def run():
+        async with broker:
+            messages = broker.listen()
+            first, second, _ = [await anext(messages) for _ in range(3)]
+            assert (first.data, second.data) == (b"a", b"b")
+            await (await broker._clients.get()).flush()
+            return [job.running_for is not None for job in raftd.find("taskiq-started")]
+
+    assert asyncio.run(run()) == [True, True, False]
 
 
 @pytest.mark.parametrize("ack_type", ["when_received", "when_saved"])
