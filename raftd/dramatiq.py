@@ -15,18 +15,6 @@ from functools import partial
 from typing import Any
 from uuid import uuid4
 
-from dramatiq import Actor, Broker, Consumer, Message, MessageProxy, Middleware
-from dramatiq.errors import (
-    ConnectionClosed,
-    DecodeError,
-    DramatiqError,
-    QueueJoinTimeout,
-    QueueNotFound,
-)
-from dramatiq.middleware import SkipMessage, TimeLimit
-from dramatiq.results import ResultBackend, ResultFailure, ResultMissing, Results, ResultTimeout
-from dramatiq.results.backend import DEFAULT_TIMEOUT
-
 from raftd.client import Client, Job, NotAuthorized, TooLarge
 from raftd.client.brokers.follow_ups import (
     TaskAttempt,
@@ -56,8 +44,22 @@ from raftd.client.brokers.support import (
     shared_client,
     to_priority,
 )
+from raftd.client.brokers.versions import check_imports
 from raftd.client.calls.arguments import traceback as format_traceback
 from raftd.client.errors import CONNECTION_ERRORS
+
+with check_imports("dramatiq"):
+    from dramatiq import Actor, Broker, Consumer, Message, MessageProxy, Middleware
+    from dramatiq.errors import (
+        ConnectionClosed,
+        DecodeError,
+        DramatiqError,
+        QueueJoinTimeout,
+        QueueNotFound,
+    )
+    from dramatiq.middleware import SkipMessage, TimeLimit
+    from dramatiq.results import ResultBackend, ResultFailure, ResultMissing, Results, ResultTimeout
+    from dramatiq.results.backend import DEFAULT_TIMEOUT
 
 _JOIN_INTERVAL_S = 0.05
 #: The options of actors and messages that apply to their jobs. Dramatiq's own `time_limit` does
@@ -250,11 +252,20 @@ class RaftdBroker(Broker):
                 raise DramatiqError(f"job {job.id} failed: {job.error}")
 
 
+def _decode(job: Job) -> Message:
+    """Return the message in a job, in a form that does not end a thread. Raises DecodeError."""
+    message = Message.decode(job.body)
+    if not isinstance(message.actor_name, str) or not isinstance(message.options, dict):
+        raise DecodeError("invalid actor name or options", job.body, None)
+    # The worker acknowledges a message through the consumer of its queue, but jobs can be moved.
+    return message if message.queue_name == job.tube else message.copy(queue_name=job.tube)
+
+
 class _Message(MessageProxy):
     """A message and its reserved job."""
 
     def __init__(self, job: Job) -> None:
-        super().__init__(Message.decode(job.body))
+        super().__init__(_decode(job))
         self.job = job
         self.error = ""
         self.has_expired = False  # whether the time to live elapsed before the start

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 import time
 from functools import partial
@@ -205,6 +206,15 @@ def test_message_is_buried_if_its_callback_is_invalid(broker, worker, raftd, cal
     dramatiq.actor(work, broker=broker, queue_name=tube).send_with_options(on_success=callback)
     broker.join(tube, timeout=WAIT_MS)
     assert f"could not publish a message: {error}" in raftd.peek_next(tube, "buried").error
+
+
+def test_messages_with_unusable_fields_do_not_block_the_queue(broker, worker, raftd):
+    runs = []
+    actor = dramatiq.actor(lambda name: runs.append(name), broker=broker, queue_name="fields")
+    for fields in ({"options": None}, {"actor_name": []}, {"queue_name": "moved"}):
+        raftd.put("fields", json.dumps(actor.message(*fields).asdict() | fields))
+    broker.join("fields", timeout=WAIT_MS)
+    assert (runs, raftd.stats("fields").buried) == (["queue_name"], 2)
 
 
 def test_actor_can_handle_a_publish_error(broker, worker, raftd):
