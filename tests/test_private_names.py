@@ -10,14 +10,16 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
+import re
 import sys
+from collections import defaultdict
 from importlib.machinery import PathFinder
 
 import pytest
 
 from tests.modules import MODULES, parse
 
-#: The module of raftd, the class of the dependency, and the attributes.
+#: The module of raftd, the class or module of the dependency, and the attributes or keys.
 USED = [
     (
         "raftd.server.runtime.reactor",
@@ -49,6 +51,7 @@ USED = [
             *("_lookup", "_new_queue", "_purge", "_queue_bind", "_restore", "_size"),
         ),
     ),
+    ("raftd.kombu.channel", "kombu.transport.virtual:Transport", ("_deliver",)),
     (
         "raftd.celery.backend",
         "celery.backends.base:KeyValueStoreBackend",
@@ -64,13 +67,19 @@ USED = [
     ("raftd.celery.read_ahead", "celery.result:AsyncResult", ("_cache",)),
     ("raftd.celery.pools", "celery.concurrency.asynpool:AsynPool", ("_cache",)),
     ("raftd.celery.pools", "billiard.pool:ApplyResult", ("_write_to",)),
+    ("raftd.celery.pools", "celery.concurrency.gevent:TaskPool", ("_pool",)),
+    ("raftd.django.task_results", "raftd.django.api:TaskResult", ("_return_value",)),
+    ("raftd.django.worker", "raftd.django.api:signals", ("logger",)),
+    ("raftd.taskiq", "taskiq:SimpleRetryMiddleware", ("_retries",)),
+    ("raftd.taskiq", "taskiq:SmartRetryMiddleware", ("_retries",)),
     ("raftd.dramatiq", "dramatiq.results:ResultBackend", ("_store",)),
     ("raftd.cli.testing.sim_runner", "concurrent.futures:ProcessPoolExecutor", ("_processes",)),
 ]
+FRAMEWORKS = ("celery", "django", "dramatiq", "kombu", "taskiq")
 #: Modules whose framework is not installed.
 MISSING = {
     module
-    for name in ("celery", "django", "dramatiq", "kombu", "taskiq")
+    for name in FRAMEWORKS
     if PathFinder.find_spec(name) is None
     for module in MODULES
     if module.split(".")[1:2] == [name]
@@ -97,13 +106,17 @@ def find_own_names(tree):
 
 
 def find_class_names(class_):
-    """Return the attributes of a class, and the names that its methods and inherited methods
-    use."""
+    """Return the attributes of a class or module, and the names and keys that its methods use."""
     found = set(dir(class_))
-    for method in [value for base in class_.__mro__ for value in vars(base).values()]:
-        if inspect.isfunction(method):
+    for base in getattr(class_, "__mro__", ()):
+        for method in filter(inspect.isfunction, vars(base).values()):
             found |= set(method.__code__.co_names) - method.__globals__.keys()
+            found |= set(method.__code__.co_consts)
     return found
+
+
+def find_package(module):
+    return "".join(module.split(".")[1:2])
 
 
 def is_dependency(class_):
@@ -117,6 +130,8 @@ def find_private_names(module, own):
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute):
             found |= {node.attr} - own
+        elif isinstance(node, ast.Constant) and find_package(module) in FRAMEWORKS:
+            found |= set(re.findall(r"^_[a-z]\w*$", str(node.value))) - own
         elif isinstance(node, ast.ImportFrom) and not node.module.startswith("raftd"):
             found |= {*node.module.split("."), *(alias.name for alias in node.names)}
         elif isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
@@ -148,7 +163,15 @@ def test_all_used_private_names_of_dependencies_are_listed():
         for name in names
         if module in modules and is_private(name)
     }
-    own = set().union(*(find_own_names(parse(path)) for path in MODULES.values()))
-    used = {(module, name) for module in modules for name in find_private_names(module, own)}
+    own = defaultdict(set)
+    for module, path in MODULES.items():
+        own[find_package(module)] |= find_own_names(parse(path))
+    all_own = set().union(*own.values())
+    used = set()
+    for module in modules:
+        package = find_package(module)
+        # A name in a package that an integration does not use must not hide a framework's name.
+        visible = own[package] | own["client"] if package in FRAMEWORKS else all_own
+        used |= {(module, name) for name in find_private_names(module, visible)}
     assert used - listed == set(), "add these to USED, with the class that defines them"
     assert listed - used == set(), "raftd no longer uses these: remove them from USED"
