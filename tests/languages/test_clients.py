@@ -196,6 +196,52 @@ def test_node_worker_records_failures_touches_cancels_and_stops(site):
         check_orders(site, [id])
 
 
+#: A handler whose body is the text of the job.
+EVALUATING_HANDLER = "async function handle(job, signal) {\n  return eval(job.body);\n}\n"
+#: The jobs of that handler that succeed, with their results.
+RESULTS = {"({ a: 1 })": '{"a":1}', "undefined": "", "7": "7", "'👍'[0]": "\ufffd"}
+RESULTS |= {"1n": "", "'x'.repeat(1e7)": ""}  # not JSON, and too large
+#: The jobs that fail, with a part of their errors.
+ERRORS = {
+    "JSON.parse('👍 thanks')": "SyntaxError",
+    "throw new Error('x'.repeat(1e7))": "xxx",
+    "throw Object.create(null)": "null prototype",
+    "throw undefined": "undefined",
+}
+
+
+def test_node_worker_survives_any_outcome_of_its_handler(site):
+    require("node")
+    source = find_block("// worker.mjs").replace("shop.orders", "shop.outcomes")
+    site.save("any.mjs", re.sub(r"(?ms)^async function handle.*?^}\n", EVALUATING_HANDLER, source))
+    queue = site.queue
+    queue.set_policy("shop.outcomes", {"retain_s": 600, "max_attempts": 1})
+    ids = {body: queue.put("shop.outcomes", body) for body in [*ERRORS, *RESULTS]}
+    address = f"https://{site.find_address(1, 'http')}"
+    with site.start("exec node any.mjs", RAFTD_HTTP=address) as worker:
+        for body, result in RESULTS.items():
+            assert queue.wait(ids[body], WAIT_S).text == result
+        assert worker.process.poll() is None
+    for body, error in ERRORS.items():
+        assert error in queue.peek(ids[body]).error
+
+
+@pytest.mark.parametrize("program", ["node worker.mjs", "php worker.php"])
+def test_worker_survives_a_rejected_reserve(site, program):
+    require_php("Pheanstalk") if program.startswith("php") else require("node")
+    site.use_proxy()
+    command, name = program.split()
+    site.save(f"other-{name}", find_block(f"// {name}").replace("shop.", "other."))
+    proxy = f"http://127.0.0.1:{site.http_port}"
+    with site.start(f"exec {command} other-{name}", RAFTD_HTTP=proxy, RAFTD_URL="") as worker:
+
+        def count_errors():
+            assert worker.process.poll() is None, worker.output
+            return len(re.findall("reconnecting:|Error: POST", worker.output))
+
+        wait_until(lambda: count_errors() >= 2, "the second error")
+
+
 def test_webhook_receives_each_job_until_it_succeeds(site):
     require("curl")
     received = []
