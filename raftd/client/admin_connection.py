@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Self, TypeVar
 
 from raftd.client.credentials import CredentialFiles, parse_credentials
+from raftd.client.drivers.resolver import find_ips
 from raftd.client.errors import SLOW_PASSWORD_CHECK
 from raftd.client.tls import TlsFiles, describe_connection_error, open_connection
 from raftd.client.url import HostPort, url_or_default
@@ -47,6 +48,7 @@ class AdminConnection:
         timeout_s: float,
         tls: TlsFiles | None = None,
         credentials: CredentialFiles | None = None,
+        ip: str = "",
     ) -> None:
         """Connect and authenticate. Raises Unreachable or NotAuthorized.
 
@@ -58,7 +60,7 @@ class AdminConnection:
         hello_timeout_s = min(timeout_s, _HELLO_TIMEOUT_S)
         try:
             values = (credentials or parse_credentials(url_or_default(None))).read()
-            self._socket = open_connection(address, hello_timeout_s, tls)
+            self._socket = open_connection(address, hello_timeout_s, tls, ip)
         except (OSError, ValueError) as error:
             is_refused = isinstance(error, ConnectionRefusedError)
             kind = NodeNotListening if is_refused else NodeUnreachable
@@ -135,9 +137,15 @@ def connect_to_any(
     kind: type[NodeUnreachable] = NodeNotListening
     for address in addresses:
         try:
-            return AdminConnection(address, timeout_s, tls, credentials)
-        except NodeUnreachable as reason:
-            reasons.append(f"{format_address(*address)}: {reason}")
-            if not isinstance(reason, NodeNotListening):
-                kind = NodeUnreachable
-    raise kind("; ".join(reasons))
+            ips = find_ips(address[0])
+        except (OSError, UnicodeError) as error:
+            reasons.append(f"{format_address(*address)}: {describe_connection_error(error)}")
+            ips, kind = [], NodeUnreachable
+        for ip in ips:  # a frozen node accepts the connection, so each address gets a handshake
+            try:
+                return AdminConnection(address, timeout_s, tls, credentials, ip)
+            except NodeUnreachable as reason:
+                reasons.append(f"{format_address(*address)}: {reason}")
+                if not isinstance(reason, NodeNotListening):
+                    kind = NodeUnreachable
+    raise kind("; ".join(dict.fromkeys(reasons)))

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Self, Unpack
+from typing import NoReturn, Self, Unpack
 
 from msgspec import UNSET
 
@@ -61,12 +61,18 @@ from raftd.wire.policy_document import PolicyDocument, TubePolicy
 from raftd.wire.schedule_document import ScheduleDocument
 
 
+def _raise(error: Exception) -> NoReturn:
+    """Raise in an expression, so that no statement separates taking a job from returning it."""
+    raise error
+
+
 class AsyncJob(JobView):
     """A reserved job.
 
     When used as a context manager, the job is deleted on success, marked as failed on an exception,
-    and released if the caller is interrupted. `Retry`, `Snooze`, `Bury` and `DeadLetter` from
-    `raftd.work` finish the job as in a worker function, and do not propagate.
+    and released if the caller is interrupted. If the same client is interrupted in the job again,
+    the attempt fails. `Retry`, `Snooze`, `Bury` and `DeadLetter` from `raftd.work` finish the job
+    as in a worker function, and do not propagate.
 
     Until the job is finished, the client renews its reservation automatically. Methods that modify
     the job raise LostReservation if the reservation has expired.
@@ -264,10 +270,14 @@ class AsyncJob(JobView):
         return await self._client._call(call)
 
     async def __aenter__(self) -> Self:
-        if may_trace():
-            self._spans += (span := ProcessSpan(self),)
-            span.__enter__()
-        return self
+        try:
+            if may_trace():
+                self._spans += (span := ProcessSpan(self),)
+                span.__enter__()
+            return self
+        except BaseException:  # the caller was interrupted, and the block will not run
+            self._client._release_if_held(self._reservation)
+            raise
 
     async def __aexit__(
         self,
@@ -275,9 +285,17 @@ class AsyncJob(JobView):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool:
-        if self._spans:
-            span, self._spans = self._spans[-1], self._spans[:-1]
-            span.__exit__(kind, error, trace)
+        try:
+            if self._spans:
+                span, self._spans = self._spans[-1], self._spans[:-1]
+                span.__exit__(kind, error, trace)
+            return await self._conclude(error)
+        except BaseException:  # the job is not renewed after its block, whatever has happened
+            self._client._release_if_held(self._reservation)
+            raise
+
+    async def _conclude(self, error: BaseException | None) -> bool:
+        """Finish the job at the end of its block. Return whether `error` is handled."""
         is_handled = error is not None and isinstance(error, Retry | Snooze | Bury)
         # A node can reject the call that finishes the job, for example because of its result.
         was_rejected = self._reservation.can_retry and isinstance(error, Refused)
@@ -289,10 +307,10 @@ class AsyncJob(JobView):
                 await self.fail(workflows.FAILED_STEP, default_backoff=True)
             elif error is None:
                 await self.delete()
-            elif self._client._is_failure(error):
+            elif self._client._is_failure(error, self.id):
                 await self._apply(job_calls.conclude(self._jobs, error), wait=True)
-            else:
-                await self.release()  # the worker is stopping, so the job has not failed
+            else:  # the worker is stopping, so the job has not failed
+                await self._apply(job_calls.release_interrupted(self._reservation.job), wait=True)
         except LostReservation as loss:
             if self.timed_out:
                 log.warning("%s", loss)  # the cluster has already recorded the failure
@@ -305,7 +323,8 @@ class AsyncJobs:
     """An iterator over a subscription's jobs, in order of arrival. Several consumers can share it.
 
     After `stop`, or when the object is no longer referenced, jobs that no consumer has received are
-    released."""
+    released. If a consumer is interrupted or cancelled, they are released too, and the subscription
+    pauses until a consumer asks for the next job."""
 
     def __init__(self, client: AsyncClient, subscription: AsyncSubscription) -> None:
         self._client = client
@@ -316,15 +335,13 @@ class AsyncJobs:
 
         Raises Unreachable after `stop` or if the client is closed."""
         timeout_s = None if timeout is None else milliseconds("timeout", timeout) / 1000
-        reservation = await self._client._next(self._subscription, timeout_s)
-        if reservation is None:
-            raise Unreachable("the subscription has ended")
-        return AsyncJob(self._client, reservation)
+        return await self._client._next(self._subscription, AsyncJob, timeout_s) or _raise(
+            Unreachable("the subscription has ended")
+        )
 
     def get_nowait(self) -> AsyncJob | None:
         """Return the next prefetched job, or None. Raises Unreachable if the client is closed."""
-        reservation = self._client._take(self._subscription)
-        return AsyncJob(self._client, reservation) if reservation is not None else None
+        return self._client._take(self._subscription, AsyncJob)
 
     def on_arrival(self, call: Callable[[], object]) -> None:
         """Invoke `call` now, whenever a job arrives, and when the subscription or the session ends.
@@ -349,17 +366,24 @@ class AsyncJobs:
         return self
 
     async def __anext__(self) -> AsyncJob:
-        reservation = await self._client._next(self._subscription)
-        if reservation is None:
-            raise StopAsyncIteration
-        return AsyncJob(self._client, reservation)
+        try:
+            return await self._client._next(self._subscription, AsyncJob) or _raise(
+                StopAsyncIteration()
+            )
+        except BaseException:  # the loop ends, but the traceback still refers to this object
+            self._client._suspend(self._subscription)
+            raise
 
     def stop(self) -> None:
         """End the subscription and wake any waiting consumers."""
-        self._client._unsubscribe(self._subscription)
+        try:
+            if hasattr(self, "_subscription"):  # the constructor can be interrupted
+                self._client._unsubscribe(self._subscription)
+        except BaseException:  # the caller was interrupted, and may be `__del__`
+            self._client._unsubscribe(self._subscription)
+            raise
 
-    def __del__(self) -> None:
-        self.stop()
+    __del__ = stop
 
 
 class AsyncParentJob:
@@ -663,8 +687,8 @@ class AsyncClient(AsyncDriver):
 
         If no job is ready, wait up to `timeout` seconds, or indefinitely if `timeout` is None.
         Return None if the timeout expires."""
-        found = await self.reserve_many(*tubes, count=1, timeout=timeout)
-        return found[0] if found else None
+        # One expression, so that no interruption can separate the job from the caller.
+        return (*await self.reserve_many(*tubes, count=1, timeout=timeout), None)[0]
 
     async def reserve_many(
         self, *tubes: str, count: int, timeout: Duration | None = None
@@ -676,16 +700,21 @@ class AsyncClient(AsyncDriver):
         wanted = arguments.tubes(tubes)
         max_jobs = arguments.count("count", count, job_calls.MAX_RESERVE_COUNT)
         jobs: list[r.Job] = []
+        batch: list[r.Job] = []
         step: Call[list[r.Job]] | None = job_calls.reserve(wanted, max_jobs, timeout)
         try:
-            while step is not None and (batch := await self._call(step)):
-                jobs += batch
-                step = job_calls.reserve_more(wanted, max_jobs, jobs)
-        except BaseException as error:
-            if not jobs or not isinstance(error, RaftdError):
-                self._return_jobs(jobs)  # the caller was interrupted
-                raise
-        return [AsyncJob(self, reservation) for reservation in self._find_reservations(jobs)]
+            try:
+                while step is not None and (batch := await self._call(step)):
+                    jobs += batch
+                    step = job_calls.reserve_more(wanted, max_jobs, jobs)
+            except RaftdError:
+                if not jobs:
+                    raise
+            return [AsyncJob(self, reservation) for reservation in self._find_reservations(jobs)]
+        except BaseException:
+            if batch or jobs:  # the caller was interrupted
+                self._return_jobs(jobs + batch)
+            raise
 
     def jobs(
         self, *tubes: str, prefetch: int = 1, concurrency: int = 1, auto_start: bool = True
@@ -702,9 +731,14 @@ class AsyncClient(AsyncDriver):
         internally, pass `auto_start=False` and call the job's `start` method. The program receives
         no job whose time to live has elapsed; check `expired` before you start a queued job."""
         valid = job_calls.check_subscription(arguments.tubes(tubes), prefetch, concurrency)
-        subscription = self._subscribe(valid.tubes, valid.credit, valid.concurrency)
+        subscription = self._new_subscription(valid.tubes, valid.credit, valid.concurrency)
         subscription.auto_start = auto_start
-        return AsyncJobs(self, subscription)
+        try:
+            self._invoke(self.core.subscribe, subscription)
+            return AsyncJobs(self, subscription)
+        except BaseException:  # the caller was interrupted
+            self._unsubscribe(subscription)
+            raise
 
     @arguments.accepts_job
     async def delete(

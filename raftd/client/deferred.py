@@ -23,7 +23,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Self, Unpack
+from typing import NoReturn, Self, Unpack
 
 from msgspec import UNSET
 from twisted.internet.defer import Deferred
@@ -66,12 +66,18 @@ from raftd.wire.policy_document import PolicyDocument, TubePolicy
 from raftd.wire.schedule_document import ScheduleDocument
 
 
+def _raise(error: Exception) -> NoReturn:
+    """Raise in an expression, so that no statement separates taking a job from returning it."""
+    raise error
+
+
 class TwistedJob(JobView):
     """A reserved job.
 
     When used as a context manager, the job is deleted on success, marked as failed on an exception,
-    and released if the caller is interrupted. `Retry`, `Snooze`, `Bury` and `DeadLetter` from
-    `raftd.work` finish the job as in a worker function, and do not propagate.
+    and released if the caller is interrupted. If the same client is interrupted in the job again,
+    the attempt fails. `Retry`, `Snooze`, `Bury` and `DeadLetter` from `raftd.work` finish the job
+    as in a worker function, and do not propagate.
 
     Until the job is finished, the client renews its reservation automatically. Methods that modify
     the job raise LostReservation if the reservation has expired.
@@ -273,10 +279,14 @@ class TwistedJob(JobView):
         return self._client._call(call)
 
     async def __aenter__(self) -> Self:
-        if may_trace():
-            self._spans += (span := ProcessSpan(self),)
-            span.__enter__()
-        return self
+        try:
+            if may_trace():
+                self._spans += (span := ProcessSpan(self),)
+                span.__enter__()
+            return self
+        except BaseException:  # the caller was interrupted, and the block will not run
+            self._client._release_if_held(self._reservation)
+            raise
 
     async def __aexit__(
         self,
@@ -284,37 +294,52 @@ class TwistedJob(JobView):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool:
-        if self._spans:
-            span, self._spans = self._spans[-1], self._spans[:-1]
-            span.__exit__(kind, error, trace)
-        is_handled = error is not None and isinstance(error, Retry | Snooze | Bury)
-        # A node can reject the call that finishes the job, for example because of its result.
-        was_rejected = self._reservation.can_retry and isinstance(error, Refused)
         try:
-            if not self.is_held and not was_rejected:
-                if self.lost:
-                    raise lost_reservation(self._reservation)
-            elif error is None and self._reservation.needs_successors:
-                await self.fail(workflows.FAILED_STEP, default_backoff=True)
-            elif error is None:
-                await self.delete()
-            elif self._client._is_failure(error):
-                await self._apply(job_calls.conclude(self._jobs, error), wait=True)
-            else:
-                await self.release()  # the worker is stopping, so the job has not failed
-        except LostReservation as loss:
-            if self.timed_out:
-                log.warning("%s", loss)  # the cluster has already recorded the failure
-            elif error is None or is_handled:
-                raise
-        return is_handled
+            if self._spans:
+                span, self._spans = self._spans[-1], self._spans[:-1]
+                span.__exit__(kind, error, trace)
+            return await self._conclude(error)
+        except BaseException:  # the job is not renewed after its block, whatever has happened
+            self._client._release_if_held(self._reservation)
+            raise
+
+    def _conclude(self, error: BaseException | None) -> Deferred[bool]:
+        """Finish the job at the end of its block. Return whether `error` is handled."""
+
+        async def run() -> bool:
+            is_handled = error is not None and isinstance(error, Retry | Snooze | Bury)
+            # A node can reject the call that finishes the job, for example because of its result.
+            was_rejected = self._reservation.can_retry and isinstance(error, Refused)
+            try:
+                if not self.is_held and not was_rejected:
+                    if self.lost:
+                        raise lost_reservation(self._reservation)
+                elif error is None and self._reservation.needs_successors:
+                    await self.fail(workflows.FAILED_STEP, default_backoff=True)
+                elif error is None:
+                    await self.delete()
+                elif self._client._is_failure(error, self.id):
+                    await self._apply(job_calls.conclude(self._jobs, error), wait=True)
+                else:  # the worker is stopping, so the job has not failed
+                    await self._apply(
+                        job_calls.release_interrupted(self._reservation.job), wait=True
+                    )
+            except LostReservation as loss:
+                if self.timed_out:
+                    log.warning("%s", loss)  # the cluster has already recorded the failure
+                elif error is None or is_handled:
+                    raise
+            return is_handled
+
+        return start(run())
 
 
 class TwistedJobs:
     """An iterator over a subscription's jobs, in order of arrival. Several consumers can share it.
 
     After `stop`, or when the object is no longer referenced, jobs that no consumer has received are
-    released."""
+    released. If a consumer is interrupted or cancelled, they are released too, and the subscription
+    pauses until a consumer asks for the next job."""
 
     def __init__(self, client: TwistedClient, subscription: TwistedSubscription) -> None:
         self._client = client
@@ -327,17 +352,15 @@ class TwistedJobs:
 
         async def run() -> TwistedJob:
             timeout_s = None if timeout is None else milliseconds("timeout", timeout) / 1000
-            reservation = await self._client._next(self._subscription, timeout_s)
-            if reservation is None:
-                raise Unreachable("the subscription has ended")
-            return TwistedJob(self._client, reservation)
+            return await self._client._next(self._subscription, TwistedJob, timeout_s) or _raise(
+                Unreachable("the subscription has ended")
+            )
 
         return start(run())
 
     def get_nowait(self) -> TwistedJob | None:
         """Return the next prefetched job, or None. Raises Unreachable if the client is closed."""
-        reservation = self._client._take(self._subscription)
-        return TwistedJob(self._client, reservation) if reservation is not None else None
+        return self._client._take(self._subscription, TwistedJob)
 
     def on_arrival(self, call: Callable[[], object]) -> None:
         """Invoke `call` now, whenever a job arrives, and when the subscription or the session ends.
@@ -364,19 +387,26 @@ class TwistedJobs:
     def __anext__(self) -> Deferred[TwistedJob]:
 
         async def run() -> TwistedJob:
-            reservation = await self._client._next(self._subscription)
-            if reservation is None:
-                raise StopAsyncIteration
-            return TwistedJob(self._client, reservation)
+            try:
+                return await self._client._next(self._subscription, TwistedJob) or _raise(
+                    StopAsyncIteration()
+                )
+            except BaseException:  # the loop ends, but the traceback still refers to this object
+                self._client._suspend(self._subscription)
+                raise
 
         return start(run())
 
     def stop(self) -> None:
         """End the subscription and wake any waiting consumers."""
-        self._client._unsubscribe(self._subscription)
+        try:
+            if hasattr(self, "_subscription"):  # the constructor can be interrupted
+                self._client._unsubscribe(self._subscription)
+        except BaseException:  # the caller was interrupted, and may be `__del__`
+            self._client._unsubscribe(self._subscription)
+            raise
 
-    def __del__(self) -> None:
-        self.stop()
+    __del__ = stop
 
 
 class TwistedParentJob:
@@ -704,10 +734,10 @@ class TwistedClient(TwistedDriver):
 
         If no job is ready, wait up to `timeout` seconds, or indefinitely if `timeout` is None.
         Return None if the timeout expires."""
+        # One expression, so that no interruption can separate the job from the caller.
 
         async def run() -> TwistedJob | None:
-            found = await self.reserve_many(*tubes, count=1, timeout=timeout)
-            return found[0] if found else None
+            return (*await self.reserve_many(*tubes, count=1, timeout=timeout), None)[0]
 
         return start(run())
 
@@ -723,16 +753,23 @@ class TwistedClient(TwistedDriver):
             wanted = arguments.tubes(tubes)
             max_jobs = arguments.count("count", count, job_calls.MAX_RESERVE_COUNT)
             jobs: list[r.Job] = []
+            batch: list[r.Job] = []
             step: Call[list[r.Job]] | None = job_calls.reserve(wanted, max_jobs, timeout)
             try:
-                while step is not None and (batch := await self._call(step)):
-                    jobs += batch
-                    step = job_calls.reserve_more(wanted, max_jobs, jobs)
-            except BaseException as error:
-                if not jobs or not isinstance(error, RaftdError):
-                    self._return_jobs(jobs)  # the caller was interrupted
-                    raise
-            return [TwistedJob(self, reservation) for reservation in self._find_reservations(jobs)]
+                try:
+                    while step is not None and (batch := await self._call(step)):
+                        jobs += batch
+                        step = job_calls.reserve_more(wanted, max_jobs, jobs)
+                except RaftdError:
+                    if not jobs:
+                        raise
+                return [
+                    TwistedJob(self, reservation) for reservation in self._find_reservations(jobs)
+                ]
+            except BaseException:
+                if batch or jobs:  # the caller was interrupted
+                    self._return_jobs(jobs + batch)
+                raise
 
         return start(run())
 
@@ -751,9 +788,14 @@ class TwistedClient(TwistedDriver):
         internally, pass `auto_start=False` and call the job's `start` method. The program receives
         no job whose time to live has elapsed; check `expired` before you start a queued job."""
         valid = job_calls.check_subscription(arguments.tubes(tubes), prefetch, concurrency)
-        subscription = self._subscribe(valid.tubes, valid.credit, valid.concurrency)
+        subscription = self._new_subscription(valid.tubes, valid.credit, valid.concurrency)
         subscription.auto_start = auto_start
-        return TwistedJobs(self, subscription)
+        try:
+            self._invoke(self.core.subscribe, subscription)
+            return TwistedJobs(self, subscription)
+        except BaseException:  # the caller was interrupted
+            self._unsubscribe(subscription)
+            raise
 
     @arguments.accepts_job
     def delete(

@@ -90,11 +90,14 @@ def to_server_name(host: str) -> str:
 
 
 def open_connection(
-    address: tuple[str, int], timeout_s: float, files: TlsFiles | None
+    address: tuple[str, int], timeout_s: float, files: TlsFiles | None, ip: str = ""
 ) -> socket.socket:
-    """Return a connected socket. Raises OSError, or ValueError for unusable files."""
+    """Return a connected socket. Raises OSError, or ValueError for unusable files.
+
+    `ip` selects one of the host's addresses.
+    """
     context = files.context() if files is not None else None
-    plain = socket.create_connection(address, timeout=timeout_s)
+    plain = socket.create_connection((ip or address[0], address[1]), timeout=timeout_s)
     if context is None:
         return plain
     try:

@@ -51,6 +51,19 @@ class DeadLetter(Bury):
 for _kind in Snooze, Retry, Bury, DeadLetter:
     _kind.__module__ = "raftd.work"
 
+#: A process that a signal has stopped conventionally exits with this status plus the signal.
+_SIGNAL_STATUS = 128
+
+
+def is_failure(error: BaseException) -> bool:
+    """Return whether `error` is the failure of a job, rather than a request to stop."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_failure, error.exceptions))
+    if isinstance(error, SystemExit):
+        return error.code not in (None, 0, *range(_SIGNAL_STATUS + 1, 255))
+    return isinstance(error, Exception)
+
+
 #: Maximum delay in seconds. The client would reject an infinite delay.
 _MAX_DELAY_S = 1e9
 

@@ -18,6 +18,7 @@ from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.errors import Refused
 from raftd.client.results import HasBody, JobResult
 from raftd.client.retry import Duration
+from raftd.client.verdicts import is_failure
 from raftd.errors import RaftdError
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -90,8 +91,12 @@ class _RecordingClient:
     def _has_expired(self, reservation: Reservation) -> bool:
         return False
 
-    def _is_failure(self, error: BaseException) -> bool:
-        return isinstance(error, Exception)
+    def _is_failure(self, error: BaseException, id: int) -> bool:
+        return is_failure(error)
+
+    def _release_if_held(self, reservation: Reservation) -> None:
+        if self._is_held(reservation):
+            self.operation = o.Release([reservation.key])
 
     def _add_on_lost(self, reservation: Reservation, call: Callable[[], object]) -> None:
         reservation.on_lost += (call,)

@@ -31,6 +31,9 @@ from raftd.wire.validation import find_search_problem
 #: Maximum number of jobs per `reserve_many` call. The call is split into several requests, because
 #: a single large command would delay other clients.
 MAX_RESERVE_COUNT = 1_000
+#: The first and the longest delay of a job whose processing is interrupted again and again.
+_FIRST_INTERRUPTED_DELAY_MS = 100
+_MAX_INTERRUPTED_DELAY_MS = 60_000
 
 # -- reserve ------------------------------------------------------------------------------------
 
@@ -131,6 +134,17 @@ def conclude(jobs: list[operations.JobAndToken], error: BaseException) -> operat
     if isinstance(error, verdicts.DeadLetter):
         return operations.DeadLetter(jobs, message, traceback)
     return operations.Bury(jobs, None, message, traceback)
+
+
+def release_interrupted(job: r.Job) -> operations.Release:
+    """Return the operation that releases a job whose processing was interrupted.
+
+    The job itself may be what stops each program. From its third reservation without a failure, it
+    therefore waits longer each time, so that the jobs behind it run.
+    """
+    doublings = job.reserves - job.failures - 3
+    delay_ms = 0 if doublings < 0 else _FIRST_INTERRUPTED_DELAY_MS << min(doublings, 32)
+    return operations.Release([(job.id, job.token)], min(delay_ms, _MAX_INTERRUPTED_DELAY_MS))
 
 
 def _verdict_delay_ms(verdict: verdicts.Retry | verdicts.Snooze) -> int:

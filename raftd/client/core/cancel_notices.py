@@ -18,11 +18,12 @@ class CancelNotices(ReservedJobs):
         reservation = self.reservations.get((notice.job, notice.token))
         if reservation is None:
             return
+        subscription = reservation.subscription
         match notice.reason:
             case "time_limit":
                 reservation.timed_out = True
                 self._reservation_lost(reservation)
-            case "cancelled" if reservation.subscription and not reservation.is_delivered:
+            case "cancelled" if subscription and subscription.withdraw(reservation):
                 self._discard(reservation)
             case "cancelled":
                 reservation.report_cancel()

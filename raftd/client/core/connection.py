@@ -70,7 +70,7 @@ class Link:
     @property
     def has_tried_all(self) -> bool:
         """Whether the most recent connection attempt to each known node has failed."""
-        return not self.is_attached and self._failures >= len(self.nodes.targets)
+        return not self.is_attached and self._failures >= self.nodes.address_count
 
     def wants_connection(self, now_s: float) -> bool:
         return not self.is_open and now_s >= self._connect_at_s and self.nodes.choose(now_s)

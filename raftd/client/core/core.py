@@ -4,7 +4,7 @@ A driver (`client/drivers`) does the I/O:
 
 | method | the driver |
 |---|---|
-| `wants_connection` | connects to `nodes.current` if this returns true |
+| `wants_connection` | connects to `nodes.current`, at `nodes.choose_ip`, if this returns true |
 | `connected`, `received`, `lost` | reports connection events |
 | `output` | sends the returned bytes, after each call |
 | `tick` | calls this no later than `next_tick()` |

@@ -39,6 +39,11 @@ class DeleteBatch:
             self._reports |= delete.reports
         self._total += 1
 
+    @property
+    def has_started(self) -> bool:
+        """Whether the first deletes, which are sent separately, are over."""
+        return self._total > _SEPARATE_DELETES
+
     def is_due(self, in_flight: int) -> bool:
         """Return whether to send the batch, given the number of operations in flight."""
         return (

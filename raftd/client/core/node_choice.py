@@ -16,6 +16,9 @@ from raftd.wire.client import Members
 _LOOKUP_WAIT_S = 0.1
 #: Seconds for which a client waits for a lookup if it knows no other node that may accept puts.
 _LAST_RESORT_WAIT_S = 2.0
+#: Seconds for which an attempt waits for the first address of a name in the URL. The lookup then
+#: continues, and a later attempt uses its result.
+_FIRST_LOOKUP_WAIT_S = 2.0
 #: Minimum time in seconds between the starts of two lookups of a name.
 _LOOKUP_INTERVAL_S = 1.0
 
@@ -36,6 +39,8 @@ class PendingName:
         self.ips = [host] if parse_ip(host) else []
         self.is_running = False
         self.started_s = -inf
+        #: Reason why the last lookup failed.
+        self.problem = ""
 
 
 def find_client_addresses(members: Members, source_host: str) -> list[HostPort]:
@@ -61,11 +66,16 @@ class Nodes:
 
     A learned name may not resolve on the client's network, and a failing lookup can take many
     seconds. These names are therefore resolved in the background, and skipped until they resolve.
+    A name in the URL is resolved for each attempt, and successive attempts use its addresses in
+    turn, because they can belong to different nodes.
     """
 
     def __init__(self, addresses: list[HostPort], random: Random) -> None:
         self._given = [Target(*address) for address in addresses]
         random.shuffle(self._given)
+        self._given_names = {target.host: PendingName(target.host) for target in self._given}
+        self._tried_ips: dict[Target, set[str]] = {target: set() for target in self._given}
+        self._attempt_s: float | None = None  # start of an attempt that waits for its lookup
         self._learned: list[HostPort] = []
         self._lookups: dict[str, PendingName] = {}  # by learned host
         self._member_count = 0
@@ -87,9 +97,15 @@ class Nodes:
         ]
 
     @property
+    def address_count(self) -> int:
+        """The number of attempts in which the client can try every known address."""
+        given = sum(len(self._given_names[target.host].ips) or 1 for target in self._given)
+        return given + sum(len(self._lookups[host].ips) for host, _ in self._learned)
+
+    @property
     def has_others(self) -> bool:
         """Whether another connection attempt can lead to another node."""
-        return len(self.targets) > 1 or self._member_count > 1
+        return self.address_count > 1 or self._member_count > 1
 
     def learn(self, members: Members, now_s: float) -> None:
         """Replace the learned addresses with those that the current node has announced."""
@@ -142,6 +158,31 @@ class Nodes:
             self._needs_target = False
         return not self._needs_target
 
+    def choose_ip(self, now_s: float) -> str | None:
+        """Return the address for an attempt at `current`, or None if it has to wait for a lookup.
+
+        Raises OSError if the name has no address.
+        """
+        if self.current.ip:
+            return self.current.ip
+        name, tried = self._given_names[self.current.host], self._tried_ips[self.current]
+        if self._attempt_s is None:
+            self._attempt_s = now_s
+            self._look_up(name, now_s)
+        wait_s = _LOOKUP_WAIT_S if name.ips else _FIRST_LOOKUP_WAIT_S
+        is_running = name.is_running
+        if is_running and now_s < self._attempt_s + wait_s:
+            return None
+        self._attempt_s = None
+        if not (ips := name.ips):
+            problem = "the lookup is still running" if is_running else name.problem
+            raise OSError(f"cannot resolve the host name {name.host}: {problem}")
+        if tried.issuperset(ips):
+            tried.clear()
+        ip = next(ip for ip in ips if ip not in tried)
+        tried.add(ip)
+        return ip
+
     @property
     def _rotation(self) -> list[Target]:
         """All targets, starting after the current target."""
@@ -156,7 +197,10 @@ class Nodes:
 
     def _refresh(self, now_s: float) -> None:
         for lookup in self._lookups.values():
-            is_due = not lookup.is_running and now_s >= lookup.started_s + _LOOKUP_INTERVAL_S
-            if is_due and not parse_ip(lookup.host):
-                lookup.is_running, lookup.started_s = True, now_s
-                self.start_lookup(lookup)
+            if now_s >= lookup.started_s + _LOOKUP_INTERVAL_S:
+                self._look_up(lookup, now_s)
+
+    def _look_up(self, lookup: PendingName, now_s: float) -> None:
+        if not lookup.is_running and not parse_ip(lookup.host):
+            lookup.is_running, lookup.started_s = True, now_s
+            self.start_lookup(lookup)

@@ -77,6 +77,8 @@ class Reservation(msgspec.Struct, eq=False):
     lost: bool = False
     #: Whether the program has received the job. Until then, it waits in `Subscription.ready`.
     is_delivered: bool = False
+    #: Whether the program has deleted the job with a call that has not reached the core yet.
+    is_deleted: bool = False
     #: Whether the last attempt to finish the job was rejected or had an unknown outcome.
     can_retry: bool = False
     #: Whether the program has tried a delete with successors, which a plain delete would lose.
@@ -160,17 +162,41 @@ class Subscription:
         self.delivered = 0
         #: Whether the time limit of a job starts when the program receives it.
         self.auto_start = True
-        #: Jobs that have arrived, but have not been passed to the program yet.
+        #: Jobs that have arrived, but have not been passed to the program yet. The main thread
+        #: removes jobs without a lock, so a job belongs to the caller that has removed it.
         self.ready: deque[Reservation] = deque()
         #: Reason why the subscription has ended.
         self.error: RaftdError | None = None
         self.is_closed = False
+        #: Whether no jobs are reserved until the program asks for the next job.
+        self.is_suspended = False
         self.id = 0  # subscribe request id, or 0 before it is sent
         self.received = 0  # sequence number of the last pushed job
+        self.last_key: operations.JobAndToken = (0, 0)  # of the last pushed job
         self.unconfirmed_bytes = 0  # size of pushed jobs since the last confirmation
         #: Number of finished jobs since credit was last sent. Reducing `prefetch` can make this
         #: negative until enough jobs finish.
         self.unsent_credit = 0
+
+    @property
+    def is_at_peak(self) -> bool:
+        """Whether another job in progress would increase `concurrency`."""
+        return self.delivered >= self.concurrency and not self.is_concurrency_fixed
+
+    def pop(self) -> Reservation | None:
+        """Remove and return the first job in `ready`, or return None."""
+        try:
+            return self.ready.popleft() if self.ready else None
+        except IndexError:
+            return None
+
+    def withdraw(self, reservation: Reservation) -> bool:
+        """Remove a job from `ready`. Return False if the program has already taken it."""
+        try:
+            self.ready.remove(reservation)
+        except ValueError:
+            return False
+        return True
 
     def fail(self, error: RaftdError) -> None:
         """End the subscription with an error, and wake its consumers."""
@@ -245,6 +271,15 @@ class ReservedJobs(Requests):
         """Return whether the job is still reserved: it is neither finished nor lost."""
         return self.reservations.get(reservation.key) is reservation
 
+    @property
+    def batches_deletes(self) -> bool:
+        """Whether background deletes may be sent later, instead of before the next job starts."""
+        return self._deletes.has_started
+
+    @property
+    def expects_reply(self) -> bool:
+        return bool(self._in_flight)
+
     def start(self, reservation: Reservation, now_s: float) -> None:
         """Start the time limit of a job that has one, unless it is already running."""
         if reservation.limit_s == inf and self.is_held(reservation):
@@ -291,6 +326,11 @@ class ReservedJobs(Requests):
         if is_first:  # operations are applied in order, so the credit need not wait for the reply
             self._job_finished(reservation)
         self._send(now_s)
+
+    def release_if_held(self, reservation: Reservation, now_s: float) -> None:
+        """Release a job that the program can no longer finish, because it was interrupted."""
+        if self.is_held(reservation):
+            self.finish(reservation, operations.Release([reservation.key]), now_s, inf, ignore)
 
     @abstractmethod
     def _job_finished(self, reservation: Reservation) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from random import Random
 
@@ -35,6 +34,7 @@ class Subscriptions(CancelNotices):
         self._on_stopped: Callable[[], object] = ignore
 
     def subscribe(self, subscription: Subscription, now_s: float) -> None:
+        subscription.is_suspended = False
         if self.is_closed:
             subscription.client_closed()
         elif self.is_attached:
@@ -50,6 +50,8 @@ class Subscriptions(CancelNotices):
                 too_many = Refused("this client has too many subscriptions")
                 subscription.fail(reply if isinstance(reply, RaftdError) else too_many)
 
+        delivered = self.find_delivered(subscription)  # under an earlier id of this subscription
+        subscription.delivered = len(delivered)
         credit = max(0, subscription.prefetch - subscription.delivered)
         subscription.unsent_credit = min(0, subscription.prefetch - subscription.delivered)
         subscribe = operations.Subscribe(
@@ -58,6 +60,8 @@ class Subscriptions(CancelNotices):
         # The id is needed now, because jobs can arrive before the reply.
         subscription.id = self._send_now(subscribe, now_s, reply_received)
         self._subscriptions[subscription.id] = subscription
+        for reservation in delivered:
+            reservation.subscription_id = subscription.id
 
     def _pushed(self, id: int, pushed: r.Pushed, now_s: float) -> None:
         subscription = self._subscriptions.get(id)
@@ -71,6 +75,7 @@ class Subscriptions(CancelNotices):
         for name, value in pushed.job.headers:  # nodes count up to four bytes per character
             subscription.unconfirmed_bytes += 4 * (len(name) + len(value))
         reservation = self._add_reservation(pushed.job, now_s, subscription)
+        subscription.last_key = reservation.key
         if reservation.cancelled:
             self._discard(reservation)
         else:
@@ -80,39 +85,40 @@ class Subscriptions(CancelNotices):
         subscription.on_arrival()
 
     def take(self, subscription: Subscription, now_s: float) -> Reservation | None:
-        """Return the next job for the program, or None if no job has arrived.
+        """Return the next job for the program, or None if no job has arrived."""
+        while (reservation := subscription.pop()) is not None:
+            if self.deliver(subscription, reservation, now_s):
+                return reservation
+        return None
+
+    def deliver(self, subscription: Subscription, reservation: Reservation, now_s: float) -> bool:
+        """Record that the program receives a job from `ready`. Return False if it must not.
 
         If the number of jobs in progress reaches a new peak, report it to the cluster. If the
         client fails, the cluster counts a failed attempt for at most that many jobs.
         """
-        while subscription.ready:
-            reservation = subscription.ready.popleft()
-            if reservation.lost:
-                continue
-            if reservation.has_expired(now_s):
-                self._discard(reservation)
-                self._send(now_s)
-                continue
-            reservation.is_delivered = True
-            subscription.delivered += 1
-            is_peak = subscription.delivered > subscription.concurrency
-            if is_peak and not subscription.is_concurrency_fixed:
-                subscription.concurrency = subscription.delivered
-                self._send_credit(subscription)
-                self._send(now_s)
-            if reservation.job.time_limit_ms and subscription.auto_start:
-                self.start(reservation, now_s)
-            return reservation
-        return None
+        if not self.is_held(reservation):
+            return False
+        if reservation.has_expired(now_s):
+            self._discard(reservation)
+            self._send(now_s)
+            return False
+        is_new_peak = subscription.is_at_peak
+        reservation.is_delivered = True
+        subscription.delivered += 1
+        if is_new_peak:
+            subscription.concurrency = subscription.delivered
+            self._send_credit(subscription)
+            self._send(now_s)
+        if reservation.job.time_limit_ms and subscription.auto_start:
+            self.start(reservation, now_s)
+        return True
 
     def _discard_expired(self, subscription: Subscription, now_s: float) -> None:
         """Release the expired jobs that are prefetched, even if the program remains busy."""
-        if expired := [held for held in subscription.ready if held.has_expired(now_s)]:
-            subscription.ready = deque(
-                held for held in subscription.ready if not held.has_expired(now_s)
-            )
-            for reservation in filter(self.is_held, expired):
-                self._discard(reservation)
+        for held in subscription.ready.copy():
+            if held.has_expired(now_s) and subscription.withdraw(held) and self.is_held(held):
+                self._discard(held)
 
     def _job_finished(self, reservation: Reservation) -> None:
         """Return one credit to a finished job's subscription.
@@ -131,6 +137,8 @@ class Subscriptions(CancelNotices):
         subscription.delivered -= reservation.is_delivered
         subscription.unsent_credit += 1
         is_idle = not subscription.ready and not subscription.delivered
+        if is_idle and (last := self.reservations.get(subscription.last_key)):
+            is_idle = last.is_delivered  # otherwise, it has left `ready` for a pending `deliver`
         if subscription.unsent_credit >= (1 if is_idle else max(1, subscription.prefetch // 2)):
             self._send_credit(subscription)
 
@@ -187,7 +195,7 @@ class Subscriptions(CancelNotices):
             if not subscription.is_closed:
                 self.set_prefetch(subscription, concurrency, self._link.received_s)
 
-        if not self.is_attached or self._unsent or self._deletes.callbacks:
+        if not (self.is_attached and subscription.id) or self._unsent or self._deletes.callbacks:
             return False
         subscription.unsent_credit = 0
         self._send_credit(subscription)  # confirm the deliveries, or the reply would list them
@@ -201,17 +209,30 @@ class Subscriptions(CancelNotices):
         subscription.concurrency = concurrency
         subscription.prefetch = subscription.received = 0
         self._subscribe(subscription, now_s)
-        for reservation in self.find_delivered(subscription):
-            reservation.subscription_id = subscription.id
         return True
 
     def _release_ready(self, subscription: Subscription) -> None:
-        self._release([held.key for held in subscription.ready if not held.lost])
-        subscription.ready.clear()
+        self._release([held.key for held in iter(subscription.pop, None) if not held.lost])
 
     def unsubscribe(self, subscription: Subscription, now_s: float) -> None:
         """End a subscription, and release the jobs that the program has not received."""
         subscription.is_closed = True
+        self._stop_subscription(subscription, now_s)
+
+    def suspend(self, subscription: Subscription, now_s: float) -> None:
+        """Reserve no jobs until `subscribe` is called again, because a consumer was interrupted.
+
+        The jobs that the program has not received are released, also if they have left `ready`.
+        """
+        self._stop_subscription(subscription, now_s)
+        subscription.id = subscription.received = 0
+        subscription.is_suspended = subscription.error is None and not subscription.is_closed
+        for held in list(self.reservations.values()):
+            if held.subscription is subscription and not held.is_delivered:
+                self.release_if_held(held, now_s)
+        subscription.on_arrival()  # a consumer that is still waiting subscribes again
+
+    def _stop_subscription(self, subscription: Subscription, now_s: float) -> None:
         self._release_ready(subscription)
         if subscription in self._unsent_subscriptions:
             self._unsent_subscriptions.remove(subscription)

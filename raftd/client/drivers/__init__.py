@@ -3,6 +3,6 @@
 A driver provides the core with a connection and a timer. Decisions about retries and timeouts of
 requests remain in the core, so the three clients behave alike.
 
-Read `base.py` first. Continue with `thread.py` and `polling.py` for the blocking client, or with
-`loop.py` and then `asyncio.py` or `twisted.py`. `resolver.py` looks up host names.
+Read `base.py` first. Continue with `thread.py`, `mailbox.py` and `polling.py` for the blocking
+client, or with `loop.py` and then `asyncio.py` or `twisted.py`. `resolver.py` looks up host names.
 """

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-from socket import gaierror
+from collections.abc import Callable
+from functools import partial
 from ssl import SSLError
 from typing import Any, Self
 
 from raftd.client.calls.base import Call, T
-from raftd.client.core.reservations import Reservation, Subscription
+from raftd.client.core.reservations import Subscription
+from raftd.client.drivers.base import JobType
 from raftd.client.drivers.loop import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.errors import Unreachable
 from raftd.client.tls import describe_connection_error, to_server_name
@@ -21,6 +23,8 @@ class AsyncSubscription(Subscription):
 
     def __init__(self, tubes: list[str], prefetch: int, concurrency: int) -> None:
         self.changed = asyncio.Event()
+        #: The running tasks that have asked for a job, and their done callbacks.
+        self.consumers: dict[asyncio.Task[Any], Callable[[asyncio.Task[Any]], None]] = {}
         super().__init__(tubes, prefetch, self.changed.set, concurrency)
 
 
@@ -64,37 +68,59 @@ class AsyncDriver(LoopDriver):
             if not future.done():
                 future.set_result(reply)
             else:
-                self.core.discard_result(reply)  # the caller was cancelled
+                self._discard_reply(call, reply, self._now_s)  # the caller was cancelled
 
         self._start_call(call, done)
         try:
             reply = await future
         except asyncio.CancelledError:
             if future.done() and not future.cancelled():
-                self.core.discard_result(future.result())
+                self._discard_reply(call, future.result(), self._now_s)
             self._invoke(self.core.cancel_call, done)
             call.interrupted()
             raise
         return call.parse(reply)
 
-    def _subscribe(self, tubes: list[str], prefetch: int, concurrency: int) -> AsyncSubscription:
+    def _new_subscription(
+        self, tubes: list[str], prefetch: int, concurrency: int
+    ) -> AsyncSubscription:
         self._bind_loop()
-        subscription = AsyncSubscription(tubes, prefetch, concurrency)
-        self._invoke(self.core.subscribe, subscription)
-        return subscription
+        return AsyncSubscription(tubes, prefetch, concurrency)
+
+    def _unsubscribe(self, subscription: Subscription) -> None:
+        assert isinstance(subscription, AsyncSubscription)
+        while subscription.consumers:
+            task, callback = subscription.consumers.popitem()
+            task.remove_done_callback(callback)
+        super()._unsubscribe(subscription)
 
     async def _next(
-        self, subscription: AsyncSubscription, timeout_s: float | None = None
-    ) -> Reservation | None:
+        self, subscription: AsyncSubscription, job_type: JobType[T], timeout_s: float | None = None
+    ) -> T | None:
         """Wait for the next job. Return None if the subscription has ended. Raises TimeoutError."""
         deadline_s = None if timeout_s is None else self._now_s + timeout_s
-        while not subscription.is_closed:
-            if (reservation := self._take(subscription)) is not None:
-                return reservation
-            subscription.changed.clear()
-            async with asyncio.timeout_at(deadline_s):
-                await subscription.changed.wait()
+        task = asyncio.current_task()
+        if task not in subscription.consumers and task and not subscription.is_closed:
+            subscription.consumers[task] = callback = partial(self._consumer_ended, subscription)
+            task.add_done_callback(callback)
+        try:
+            while not subscription.is_closed:
+                if (job := self._take(subscription, job_type)) is not None:
+                    return job
+                subscription.changed.clear()
+                async with asyncio.timeout_at(deadline_s):
+                    await subscription.changed.wait()
+        except asyncio.CancelledError:
+            self._suspend(subscription)
+            raise
         return None
+
+    def _consumer_ended(self, subscription: AsyncSubscription, task: asyncio.Task[Any]) -> None:
+        """Suspend the subscription of a task that has failed, whose traceback can refer to it."""
+        subscription.consumers.pop(task, None)
+        # Unlike `exception`, `get_stack` does not keep asyncio from logging the exception.
+        if task.cancelled() or task.get_stack(limit=1):
+            self._suspend(subscription)
 
     # -- the event loop -----------------------------------------------------------------------
 
@@ -123,7 +149,7 @@ class AsyncDriver(LoopDriver):
                     context = self._tls.context() if self._tls is not None else None
                     await asyncio.get_running_loop().create_connection(
                         lambda: _Connection(self),
-                        ip or host,
+                        ip,
                         port,
                         ssl=context,
                         server_hostname=to_server_name(host) if context else None,
@@ -131,13 +157,19 @@ class AsyncDriver(LoopDriver):
             except (OSError, ValueError) as error:
                 self._drop(f"{format_address(host, port)}: {_describe_failure(error)}")
 
-        return asyncio.create_task(connect())
+        def attempt_ended(task: asyncio.Task[None]) -> None:
+            if task is self._connecting:  # for example, the program has cancelled all tasks
+                self._drop(f"{format_address(host, port)}: the attempt was interrupted")
+
+        task = asyncio.create_task(connect())
+        task.add_done_callback(attempt_ended)
+        return task
 
 
 def _describe_failure(error: Exception) -> str:
     """Describe a connection failure, without the address that asyncio adds."""
-    # TLS and name resolution errors have their own error numbers.
-    if isinstance(error, OSError) and error.errno and not isinstance(error, SSLError | gaierror):
+    # TLS errors have their own error numbers.
+    if isinstance(error, OSError) and error.errno and not isinstance(error, SSLError):
         return os.strerror(error.errno)
     return describe_connection_error(error) or "timed out"
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import socket
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -29,13 +30,16 @@ from raftd.client.errors import NO_ROOM_ERRORS
 from raftd.client.retry import Duration, Retry, to_seconds
 from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.client.url import parse_addresses, url_or_default
+from raftd.client.verdicts import is_failure
 from raftd.errors import RaftdError
-from raftd.limits import MAX_SILENCE_S, MIN_SILENCE_S
+from raftd.limits import MAX_CREDIT, MAX_SILENCE_S, MIN_SILENCE_S
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.wire.client import Members, MembersRequest
 
 Arguments = TypeVarTuple("Arguments")
+#: The class of a client's jobs. Its arguments are the client and the reservation.
+JobType = Callable[[Any, Reservation], T]
 
 _drivers: WeakSet[Driver] = WeakSet()
 
@@ -102,14 +106,14 @@ class Driver(ABC):
         self._credentials = parse_credentials(url_or_default(url))
         self._timeout_s = timeout
         self._background_calls = 0  # number of pending calls with `wait=False`
+        self._interrupted_ids: deque[int] = deque(maxlen=MAX_CREDIT)  # of recent `with` blocks
         self._pid = os.getpid()
         _drivers.add(self)
 
     @property
     def last_error(self) -> str:
         """The last connection error, or "" while connected. Reconnection is automatic."""
-        with self._lock:
-            return self.core.last_error
+        return self.core.last_error
 
     #: Former name.
     trouble = last_error
@@ -121,8 +125,7 @@ class Driver(ABC):
         If the cluster ends the session, all its jobs are released and the client starts a new
         session with a different number. A restored cluster can issue a number again.
         """
-        with self._lock:
-            return self.core.session
+        return self.core.session
 
     @property
     @abstractmethod
@@ -147,6 +150,11 @@ class Driver(ABC):
             result = method(*arguments, self._now_s)
             self._flush()
         return result
+
+    def _post(self, step: Callable[[], object]) -> None:
+        """Run a step that uses the core, before any later call. It must not raise an exception."""
+        with self._lock:
+            step()
 
     def _connect_call(self, timeout: Duration) -> Call[None]:
         """Return a call that succeeds as soon as the client is connected."""
@@ -180,8 +188,13 @@ class Driver(ABC):
 
     def _submit(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Start a call without waiting for it. `done` receives the reply, and must not block."""
-        with self._lock:
-            self._start_call(call, done)
+        self._invoke(lambda now_s: self._start_call(call, done))
+
+    def _discard_reply(self, call: Call[Any], reply: object, now_s: float) -> None:
+        """Release the jobs that a reply leaves reserved, because its caller was interrupted."""
+        self.core.discard_result(reply)
+        if call.reservation is not None and not isinstance(call.operation, operations.Touch):
+            self.core.release_if_held(call.reservation, now_s)  # the call was rejected
 
     def _background_call_ended(
         self, call: Call[Any], reservation: Reservation, reply: object
@@ -208,60 +221,99 @@ class Driver(ABC):
         self._flush()
         return timeout_s
 
-    def _is_failure(self, error: BaseException) -> bool:
-        """Return whether `error` is a job failure rather than an interruption."""
-        return isinstance(error, Exception)
+    def _is_stop(self, error: BaseException) -> bool:
+        """Return whether `error` can be a request to stop the program."""
+        return not is_failure(error)
+
+    def _is_failure(self, error: BaseException, id: int) -> bool:
+        """Return whether the job `id` has failed if `error` ends its `with` block.
+
+        A timeout around the block looks like a request to stop. But a client that is interrupted in
+        the same job again has evidently not stopped.
+        """
+        if not self._is_stop(error) or id in self._interrupted_ids:
+            return True
+        self._interrupted_ids.append(id)
+        return False
 
     def _is_held(self, reservation: Reservation) -> bool:
-        with self._lock:
-            return self.core.is_held(reservation)
+        return self.core.is_held(reservation) and not reservation.is_deleted
+
+    def _release_if_held(self, reservation: Reservation) -> None:
+        self._invoke(self.core.release_if_held, reservation)
 
     def _has_expired(self, reservation: Reservation) -> bool:
         return reservation.has_expired(self._now_s)
 
     def _add_on_lost(self, reservation: Reservation, call: Callable[[], object]) -> None:
-        with self._lock:
-            is_lost = reservation.lost
-            if not is_lost:
+        def add() -> None:
+            if reservation.lost:
+                notify(call)
+            else:
                 reservation.on_lost += (call,)
-        if is_lost:
+
+        if reservation.lost:
             call()
+        else:
+            self._post(add)
 
     def _add_on_cancelled(self, reservation: Reservation, call: Callable[[], object]) -> None:
-        with self._lock:
-            is_cancelled = reservation.cancelled
-            if not is_cancelled:
+        def add() -> None:
+            if reservation.cancelled:
+                notify(call)
+            else:
                 reservation.on_cancelled += (call,)
-        if is_cancelled:
+
+        if reservation.cancelled:
             call()
+        else:
+            self._post(add)
 
     def _set_on_finished(
         self, reservation: Reservation, call: Callable[[RaftdError | None], object]
     ) -> None:
-        with self._lock:
+        def store() -> None:
             reservation.on_finished = call
-            has_result = reservation.has_result
-        if has_result:
+            if reservation.has_result:
+                notify(call, reservation.error)
+
+        if reservation.has_result:
+            reservation.on_finished = call
             call(reservation.error)
+        else:
+            self._post(store)
 
     def _find_reservations(self, jobs: Iterable[r.Job]) -> list[Reservation]:
         """Return the reservations of `jobs` that have not expired."""
-        with self._lock:
-            found = [self.core.reservations.get((job.id, job.token)) for job in jobs]
+        found = [self.core.reservations.get((job.id, job.token)) for job in jobs]
         return [reservation for reservation in found if reservation is not None]
 
     def _return_jobs(self, jobs: list[r.Job]) -> None:
         """Release jobs that were reserved but not returned to the program."""
-        with self._lock:
-            self.core.discard_result(r.Jobs(jobs))
-            self._flush()
+        for reservation in self._find_reservations(jobs):
+            self._release_if_held(reservation)
 
-    def _take(self, subscription: Subscription) -> Reservation | None:
+    def _take(self, subscription: Subscription, job_type: JobType[T]) -> T | None:
         """Return the next prefetched job, or None. Raises RaftdError if the subscription failed."""
-        reservation = self._invoke(self.core.take, subscription)
-        if reservation is None and subscription.error is not None:
+        if subscription.is_suspended:
+            self._invoke(self._resume, subscription)
+        if (reservation := self._invoke(self.core.take, subscription)) is not None:
+            return job_type(self, reservation)
+        if subscription.error is not None:
             raise subscription.error
-        return reservation
+        return None
+
+    def _suspend(self, subscription: Subscription, taken: Reservation | None = None) -> None:
+        """Release the jobs of an interrupted consumer, and reserve none until the next `_take`."""
+        if os.getpid() != self._pid:
+            return
+        self._invoke(self.core.suspend, subscription)
+        if taken is not None:
+            self._release_if_held(taken)
+
+    def _resume(self, subscription: Subscription, now_s: float) -> None:
+        if subscription.is_suspended and not subscription.is_closed:
+            self.core.subscribe(subscription, now_s)
 
     def _set_on_arrival(self, subscription: Subscription, call: Callable[[], object]) -> None:
         wake_consumers = subscription.on_arrival
@@ -270,14 +322,15 @@ class Driver(ABC):
             wake_consumers()
             notify(call)
 
-        with self._lock:
-            subscription.on_arrival = arrived
+        subscription.on_arrival = arrived
         call()
 
     def _unsubscribe(self, subscription: Subscription) -> None:
-        if os.getpid() != self._pid:
-            return  # a forked child process does not use its parent's session
-        with self._lock:
+        def end(now_s: float) -> None:
             if not subscription.is_closed:
-                self._invoke(self.core.unsubscribe, subscription)
+                self.core.unsubscribe(subscription, now_s)
                 subscription.on_arrival()
+
+        # A forked child process does not use its parent's session.
+        if os.getpid() == self._pid and not subscription.is_closed:
+            self._invoke(end)

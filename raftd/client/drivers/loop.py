@@ -7,6 +7,8 @@ from math import inf
 from typing import Protocol
 
 from raftd.client.drivers.base import Driver
+from raftd.client.drivers.resolver import LOOKUP_POLL_S
+from raftd.common.addresses import format_address
 
 CONNECT_TIMEOUT_S = 2.0
 #: Minimum time in seconds until the next tick, so that the event loop can process I/O.
@@ -39,30 +41,43 @@ class LoopDriver(Driver):
 
     @abstractmethod
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
-        """Start a connection attempt, which ends with `_connection_made` or `_drop`.
-
-        `ip` is the address of the host, or "" if the driver must resolve the name.
-        """
+        """Start a connection attempt, which ends with `_connection_made` or `_drop`."""
 
     def _tick(self) -> None:
         self._timer, self._timer_s = None, inf
         if not self.core.tick(self._now_s):
             self._drop("")
         if self._connecting is None and self.core.wants_connection(self._now_s):
-            self._connecting = self._connect(*self.core.nodes.current)
+            self._start_connecting()
         self._flush()
+
+    def _start_connecting(self) -> None:
+        host, port, _ = self.core.nodes.current
+        try:
+            ip = self.core.nodes.choose_ip(self._now_s)
+        except OSError as error:
+            self._drop(f"{format_address(host, port)}: {error}")
+            return
+        if ip is None:
+            self._tick_at(self._now_s + LOOKUP_POLL_S)
+        else:
+            self._connecting = self._connect(host, port, ip)
 
     def _flush(self) -> None:
         """Send the core's pending output, and reschedule the timer if a tick is due earlier."""
         data = self.core.output()
         if data and self._stream is not None:
             self._stream.write(data)
-        now_s = self._now_s
-        tick_s = max(self.core.next_tick(), now_s + _MIN_TICK_S)
-        if tick_s < self._timer_s and not self.core.is_closed:
+        tick_s = max(self.core.next_tick(), self._now_s + _MIN_TICK_S)
+        if tick_s < self._timer_s:
+            self._tick_at(tick_s)
+
+    def _tick_at(self, tick_s: float) -> None:
+        if not self.core.is_closed:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._timer_s = self._schedule_tick(tick_s - now_s), tick_s
+            delay_s = max(0.0, tick_s - self._now_s)
+            self._timer, self._timer_s = self._schedule_tick(delay_s), tick_s
 
     def _fileno(self) -> int:
         return self._stream.fileno() if self._stream is not None else -1

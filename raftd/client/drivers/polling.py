@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import selectors
+import select
 from collections.abc import Mapping
 from selectors import EVENT_READ as READ
 from selectors import EVENT_WRITE as WRITE
+from selectors import SelectSelector
 
 __all__ = ["READ", "WRITE", "wait_until_ready"]
-
-#: Unlike select(), poll() accepts any descriptor number, but Windows does not have it. The default
-#: selector would need a descriptor of its own.
-_Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
 
 def wait_until_ready(events: Mapping[int, int], timeout_s: float | None = None) -> dict[int, int]:
@@ -19,8 +16,20 @@ def wait_until_ready(events: Mapping[int, int], timeout_s: float | None = None) 
 
     An error or a closed connection counts as each requested event.
     """
-    with _Selector() as selector:
-        for descriptor, mask in events.items():
-            if mask:
-                selector.register(descriptor, mask)
-        return {key.fd: mask for key, mask in selector.select(timeout_s)}
+    if not hasattr(select, "poll"):  # Windows. Unlike select(), poll() accepts any descriptor.
+        with SelectSelector() as selector:
+            for descriptor, mask in events.items():
+                if mask:
+                    selector.register(descriptor, mask)
+            return {key.fd: mask for key, mask in selector.select(timeout_s)}
+    poll = select.poll()  # several times faster than a selector
+    for descriptor, mask in events.items():
+        if mask:
+            poll.register(
+                descriptor, (mask & READ and select.POLLIN) | (mask & WRITE and select.POLLOUT)
+            )
+    ready = {}
+    for descriptor, found in poll.poll(None if timeout_s is None else max(0, timeout_s) * 1000):
+        mask = (found & ~select.POLLOUT and READ) | (found & ~select.POLLIN and WRITE)
+        ready[descriptor] = mask & events[descriptor]
+    return ready

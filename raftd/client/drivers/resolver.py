@@ -1,4 +1,4 @@
-"""Background lookups of the host names that a client learns from the cluster."""
+"""Lookups of host names."""
 
 from __future__ import annotations
 
@@ -6,6 +6,20 @@ import socket
 import threading
 
 from raftd.client.core.node_choice import PendingName
+from raftd.client.tls import describe_connection_error
+
+#: Seconds between checks whether the lookup for a connection attempt has ended.
+LOOKUP_POLL_S = 0.002
+
+
+def find_ips(host: str) -> list[str]:
+    """Return the addresses of a host. Raises OSError or UnicodeError.
+
+    IPv4 comes first, because a node at `localhost` does not listen on IPv6 by default. Otherwise,
+    the resolver's order is kept, which can spread clients over the nodes.
+    """
+    found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    return sorted(dict.fromkeys(str(address[0]) for *_, address in found), key=lambda ip: ":" in ip)
 
 
 def start_lookup(lookup: PendingName) -> None:
@@ -15,15 +29,15 @@ def start_lookup(lookup: PendingName) -> None:
     """
     try:
         threading.Thread(target=_resolve, args=(lookup,), name="raftd lookup", daemon=True).start()
-    except RuntimeError:  # the interpreter is exiting, or the process has too many threads
-        lookup.is_running = False
+    except RuntimeError as error:  # the interpreter is exiting, or there are too many threads
+        lookup.problem, lookup.is_running = str(error), False
 
 
 def _resolve(lookup: PendingName) -> None:
     try:
-        found = socket.getaddrinfo(lookup.host, None, type=socket.SOCK_STREAM)
-        lookup.ips = sorted({str(address[0]) for *_, address in found})
+        lookup.ips = find_ips(lookup.host)
     except (OSError, UnicodeError) as error:
+        lookup.problem = describe_connection_error(error)
         if getattr(error, "errno", None) != socket.EAI_AGAIN:  # keep addresses while DNS is down
             lookup.ips = []
     finally:

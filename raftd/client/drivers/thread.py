@@ -10,23 +10,33 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Any, Self
 
 from raftd.client.calls.base import Call, T
 from raftd.client.core.core import END_TIMEOUT_S
+from raftd.client.core.deletes import can_batch
+from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation, Subscription
-from raftd.client.drivers.base import Driver
+from raftd.client.drivers.base import Arguments, Driver, JobType
+from raftd.client.drivers.mailbox import Mailbox
 from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
+from raftd.client.drivers.resolver import LOOKUP_POLL_S
+from raftd.client.errors import Refused
 from raftd.client.retry import Duration, Retry
 from raftd.client.tls import SecureSocket, describe_connection_error
-from raftd.client.url import HostPort, url_or_default
+from raftd.client.url import url_or_default
 from raftd.common.addresses import format_address
+from raftd.errors import RaftdError
+from raftd.schema import operations
 
 #: malloc() would allocate a larger buffer with mmap(), which is slow.
 _RECV_BYTES = 120 << 10
 #: Minimum time in seconds that the thread waits for I/O, even if a tick is due.
 _MIN_WAIT_S = 0.001
+#: Seconds below which a job is so short that its delete usually has to wait for a batch.
+_SHORT_JOB_S = 0.001
 
 
 ThreadSubscription = Subscription
@@ -40,6 +50,8 @@ class ThreadDriver(Driver):
 
     #: A class attribute, because another thread can fork before the constructor has finished.
     _socket: socket.socket | SecureSocket | None = None
+    #: None with gevent, where a signal handler can interrupt the I/O thread as well.
+    _mailbox: Mailbox | None = None
 
     def __init__(
         self,
@@ -63,17 +75,18 @@ class ThreadDriver(Driver):
         # same kind as the lock and the thread.
         self._new_queue: Callable[[], queue.SimpleQueue[Any]] = queue.SimpleQueue
         self._lock = threading.RLock()
-        self._changed = threading.Condition(self._lock)
+        self._consumers: set[queue.SimpleQueue[None]] = set()  # of threads that wait for a job
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
         self._wake_out.setblocking(False)
         self._wake_at_s = 0.0  # time until which the I/O thread sleeps
+        self._taken_s = -inf  # time at which the main thread last received a prefetched job
         self._is_connecting = False  # includes the TLS handshake
         self._unsent = b""
-        #: Resolved addresses that have not been tried yet.
-        self._untried: dict[HostPort, list[Any]] = {}
         self._thread = threading.Thread(target=self._run, name="raftd client", daemon=True)
         self._thread.start()
+        if self._thread.native_id != threading.get_native_id():
+            self._mailbox = Mailbox(self._lock, self._wake)
 
     @classmethod
     def shared(
@@ -105,26 +118,27 @@ class ThreadDriver(Driver):
 
     def _end(self, keeps_jobs: bool) -> object:
         """End the session. Return the reply, or None if no reply arrived."""
-        if os.getpid() != self._pid:
+        if os.getpid() != self._pid or self.core.is_closed:
             return None
         replies = self._new_queue()
-        with self._lock:
-            if self.core.is_closed:
-                return None
-            timeout_s = self._start_close(keeps_jobs, replies.put)
+
+        def ended(reply: object) -> None:
+            replies.put(reply)
+            self._stop(self._now_s)  # the caller can be interrupted before it does this
+
         try:
+            timeout_s = self._invoke(lambda now_s: self._start_close(keeps_jobs, ended))
             return replies.get(timeout=min(timeout_s, threading.TIMEOUT_MAX))
         except queue.Empty:
             return None
         finally:
-            self._stop()
+            self._invoke(self._stop)
             if threading.current_thread() is not self._thread:
                 self._thread.join(END_TIMEOUT_S)
 
-    def _stop(self) -> None:
-        with self._lock:
-            self.core.abandon()
-            self._changed.notify_all()
+    def _stop(self, now_s: float) -> None:
+        self.core.abandon()
+        self._wake_consumers()
         self._wake()
 
     # -- calls --------------------------------------------------------------------------------
@@ -137,57 +151,152 @@ class ThreadDriver(Driver):
         if os.getpid() != self._pid:
             raise RuntimeError("a client cannot be used after a fork; create one in each process")
 
+    def _invoke(self, method: Callable[[*Arguments, float], T], *arguments: *Arguments) -> T:
+        if self._mailbox is not None and self._mailbox.is_needed():
+            return self._mailbox.call(partial(super()._invoke, method, *arguments))
+        return super()._invoke(method, *arguments)
+
+    def _post(self, step: Callable[[], object]) -> None:
+        if self._mailbox is not None and self._mailbox.is_needed():
+            self._mailbox.post(step, wakes=not self.core.expects_reply)
+        else:
+            super()._post(step)
+
     def _call(self, call: Call[T]) -> T:
         """Send a request and return its result."""
         if threading.current_thread() is self._thread:
             raise RuntimeError("cannot call client methods from a client callback")
         self._check_process()
+        mailbox = self._mailbox if self._mailbox and self._mailbox.is_needed() else None
+        if mailbox is not None and call.is_background and self._post_delete(mailbox, call):
+            return call.convert(None)
         completed = self._new_queue()  # much faster than an Event
-        result: list[Any] = []
+        replies: list[Any] = []
+        is_abandoned = False
 
         def done(reply: Any) -> None:
-            result.append(reply)
+            replies.append(reply)
             completed.put(None)
+            if is_abandoned:
+                self._discard_reply(call, reply, self._now_s)
 
-        with self._lock:
-            self._start_call(call, done)
+        def abandon(now_s: float) -> None:
+            nonlocal is_abandoned
+            is_abandoned = True
+            if replies:
+                self._discard_reply(call, replies[0], now_s)
+            self.core.cancel_call(done, now_s)
+
         try:
+            if mailbox is None:
+                with self._lock:
+                    self._start_call(call, done)
+            else:
+                mailbox.post(partial(self._start_posted_call, call, done))
             completed.get()
-        except BaseException:  # the caller was interrupted
-            with self._lock:
-                if result:
-                    self.core.discard_result(result[0])
-                else:
-                    self.core.cancel_call(done, self._now_s)
-                self._flush()
-            call.interrupted()
+            return call.parse(replies[0])
+        except BaseException as error:
+            if not (replies and isinstance(error, RaftdError)):  # the caller was interrupted
+                self._invoke(abandon)
+                call.interrupted()
             raise
-        return call.parse(result[0])
+
+    def _start_posted_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
+        try:
+            self._start_call(call, done)
+        except Exception as error:  # the request cannot be encoded
+            done(Refused(f"invalid request: {error}"))
+
+    def _post_delete(self, mailbox: Mailbox, call: Call[Any]) -> bool:
+        """Post a delete without waiting for the I/O thread, if a batch can delay it anyway."""
+        operation, reservation = call.operation, call.reservation
+        is_plain = isinstance(operation, operations.Delete) and can_batch(operation)
+        is_short = self._now_s < self._taken_s + _SHORT_JOB_S
+        if not (is_plain and is_short and reservation and self.core.batches_deletes):
+            return False
+        # A job takes two steps, so this returns credit when half of the prefetched jobs are done.
+        prefetch = reservation.subscription.prefetch if reservation.subscription else 0
+        is_due = len(mailbox.steps) // 2 == prefetch // 2
+        try:
+            mailbox.post(partial(self._queue_call, call, ignore), wakes=is_due)
+            reservation.is_deleted = True
+        except BaseException:  # the caller was interrupted
+            mailbox.call(ignore)  # afterwards, `is_held` shows whether the delete was posted
+            raise
+        return True
 
     def _submit(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         self._check_process()
         super()._submit(call, done)
 
-    def _subscribe(self, tubes: list[str], prefetch: int, concurrency: int) -> Subscription:
+    def _new_subscription(self, tubes: list[str], prefetch: int, concurrency: int) -> Subscription:
         self._check_process()
-        subscription = Subscription(tubes, prefetch, self._changed.notify_all, concurrency)
-        self._invoke(self.core.subscribe, subscription)
-        return subscription
+        return Subscription(tubes, prefetch, self._wake_consumers, concurrency)
+
+    def _wake_consumers(self) -> None:
+        for woken in self._consumers.copy():
+            self._consumers.discard(woken)
+            woken.put(None)
+
+    def _take(self, subscription: Subscription, job_type: JobType[T]) -> T | None:
+        if self._mailbox is None or not self._mailbox.is_needed():
+            return super()._take(subscription, job_type)
+        reservation = None
+        try:
+            if subscription.is_suspended:
+                self._invoke(self._resume, subscription)
+            while (reservation := subscription.pop()) is not None:
+                if self._deliver(self._mailbox, subscription, reservation):
+                    self._taken_s = self._now_s
+                    return job_type(self, reservation)
+        except BaseException:  # the caller was interrupted
+            self._suspend(subscription, reservation)
+            raise
+        if subscription.error is not None:
+            raise subscription.error
+        return None
+
+    def _deliver(self, mailbox: Mailbox, subscription: Subscription, taken: Reservation) -> bool:
+        """Wait for the I/O thread only if it must send a request before the job starts."""
+        may_be_peak = not self.core.batches_deletes if mailbox.steps else subscription.is_at_peak
+        has_timer = taken.job.time_limit_ms or taken.job.ttl_left_ms is not None
+        if has_timer or may_be_peak:
+            return self._invoke(self.core.deliver, subscription, taken)
+        mailbox.post(partial(self.core.deliver, subscription, taken, self._now_s), wakes=False)
+        return not taken.lost
 
     def _next(
-        self, subscription: Subscription, timeout_s: float | None = None
-    ) -> Reservation | None:
+        self, subscription: Subscription, job_type: JobType[T], timeout_s: float | None = None
+    ) -> T | None:
         """Wait for the next job. Return None if the subscription has ended. Raises TimeoutError."""
         deadline_s = inf if timeout_s is None else self._now_s + timeout_s
         self._check_process()
-        with self._lock:
+        job: T | None = None
+        try:
             while not self.core.is_closed and not subscription.is_closed:
-                if (reservation := self._take(subscription)) is not None:
-                    return reservation
+                if (job := self._take(subscription, job_type)) is not None:
+                    return job
                 if (remaining_s := deadline_s - self._now_s) <= 0:
-                    raise TimeoutError
-                self._changed.wait(min(remaining_s, threading.TIMEOUT_MAX))
-        return None
+                    break
+                self._wait_for_change(subscription, remaining_s)
+            else:
+                return None
+        except BaseException as error:
+            if error is not subscription.error:  # the caller was interrupted
+                self._suspend(subscription, getattr(job, "_reservation", None))
+            raise
+        raise TimeoutError
+
+    def _wait_for_change(self, subscription: Subscription, timeout_s: float) -> None:
+        woken = self._new_queue()
+        self._consumers.add(woken)
+        if self._mailbox is not None and self._mailbox.steps:
+            self._wake()  # the steps return credit
+        has_ended = self.core.is_closed or subscription.is_closed or subscription.error
+        if not (subscription.ready or subscription.is_suspended or has_ended):
+            with suppress(queue.Empty):
+                woken.get(timeout=min(timeout_s, threading.TIMEOUT_MAX))
+        self._consumers.discard(woken)
 
     # -- the thread ---------------------------------------------------------------------------
 
@@ -219,14 +328,15 @@ class ThreadDriver(Driver):
         try:
             self._serve()
         finally:  # even after an unexpected exception, so that no call waits forever
-            self._stop()
+            self._invoke(self._stop)
+            if self._mailbox is not None:
+                self._mailbox.close()
 
     def _serve(self) -> None:
         while True:
             self._block_if_forked()
-            if self.core.wants_connection(self._now_s):
-                self._connect(*self.core.nodes.current)
             with self._lock:
+                awaits_lookup = self.core.wants_connection(self._now_s) and not self._connect()
                 if self.core.is_closed:
                     self._drop("the client is closed")
                     break
@@ -234,7 +344,7 @@ class ThreadDriver(Driver):
                 tick_s, now_s = self.core.next_tick(), self._now_s
                 if not now_s < self._wake_at_s < tick_s:
                     self._wake_at_s = tick_s
-                wait_s = max(0.0, self._wake_at_s - now_s)
+                wait_s = LOOKUP_POLL_S if awaits_lookup else max(0.0, self._wake_at_s - now_s)
                 events = {self._wake_in.fileno(): READ}
                 if self._socket is not None:
                     events[self._socket.fileno()] = self._events(self._socket)
@@ -244,6 +354,8 @@ class ThreadDriver(Driver):
                 if self._wake_in.fileno() in ready:
                     with suppress(BlockingIOError):
                         self._wake_in.recv(4096)
+                if self._mailbox is not None:
+                    self._mailbox.run()
                 if self._fileno() in ready:
                     self._socket_ready(ready[self._fileno()])
                 now_s = self._now_s
@@ -270,27 +382,25 @@ class ThreadDriver(Driver):
             return READ | (WRITE if self._unsent else 0)
         return READ if isinstance(current, SecureSocket) and not current.wants_to_write else WRITE
 
-    def _connect(self, host: str, port: int, ip: str) -> None:
-        """Start connecting to a host's next address. The lock is not held during DNS lookup."""
+    def _connect(self) -> bool:
+        """Start a connection attempt. Return False if it has to wait for a lookup."""
+        host, port, _ = self.core.nodes.current
         try:
-            untried = self._untried.get((host, port)) or socket.getaddrinfo(
-                ip or host, port, type=socket.SOCK_STREAM
-            )
-            family, kind, protocol, _, address = untried[0]
-            self._untried[host, port] = untried[1:]
-            with self._lock:
-                if self.core.is_closed:
-                    return
-                self._socket = socket.socket(family, kind, protocol)
-                self._is_connecting = True
-                self._socket.setblocking(False)
-                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                with suppress(BlockingIOError):
-                    self._socket.connect(address)
-                self.core.connected(self._now_s, self._credentials.read())
+            if (ip := self.core.nodes.choose_ip(self._now_s)) is None:
+                return False
+            family, kind, protocol, _, address = socket.getaddrinfo(
+                ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+            )[0]
+            self._socket = socket.socket(family, kind, protocol)
+            self._is_connecting = True
+            self._socket.setblocking(False)
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with suppress(BlockingIOError):
+                self._socket.connect(address)
+            self.core.connected(self._now_s, self._credentials.read())
         except (OSError, UnicodeError) as error:
-            with self._lock:
-                self._drop(f"{format_address(host, port)}: {describe_connection_error(error)}")
+            self._drop(f"{format_address(host, port)}: {describe_connection_error(error)}")
+        return True
 
     def _continue_connecting(self, current: socket.socket | SecureSocket, host: str) -> bool:
         """Continue connecting and return whether the connection is ready. Raises OSError."""

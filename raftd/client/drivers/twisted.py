@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, NoReturn
 
 from twisted.application.service import Service
-from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
 from raftd.client.calls.base import Call, T
-from raftd.client.core.reservations import Reservation, Subscription
+from raftd.client.core.reservations import Subscription
+from raftd.client.drivers.base import JobType
 from raftd.client.drivers.loop import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.errors import Refused
 from raftd.client.retry import Duration, Retry
@@ -50,7 +50,8 @@ class TwistedSubscription(Subscription):
     def __init__(
         self, driver: TwistedDriver, tubes: list[str], prefetch: int, concurrency: int
     ) -> None:
-        self.waiting: deque[Deferred[Reservation | None]] = deque()
+        self.waiting: deque[Deferred[Any]] = deque()
+        self.job_type: JobType[Any]  # set before a Deferred waits
         self._driver = driver
         super().__init__(tubes, prefetch, self.dispatch, concurrency)
 
@@ -61,8 +62,8 @@ class TwistedSubscription(Subscription):
                 self.waiting.popleft().callback(None)
             elif self.error is not None:
                 self.waiting.popleft().errback(self.error)
-            elif (reservation := self._driver._take(self)) is not None:
-                self.waiting.popleft().callback(reservation)
+            elif (job := self._driver._take(self, self.job_type)) is not None:
+                self.waiting.popleft().callback(job)
             else:
                 return
 
@@ -121,8 +122,8 @@ class TwistedDriver(LoopDriver, Service):
 
         return ended.addBoth(stop)
 
-    def _is_failure(self, error: BaseException) -> bool:
-        return super()._is_failure(error) and not isinstance(error, CancelledError)
+    def _is_stop(self, error: BaseException) -> bool:
+        return super()._is_stop(error) or isinstance(error, CancelledError)
 
     # -- calls --------------------------------------------------------------------------------
 
@@ -137,28 +138,38 @@ class TwistedDriver(LoopDriver, Service):
 
         def done(reply: Any) -> None:
             if deferred.called:
-                self.core.discard_result(reply)
+                self._discard_reply(call, reply, self._now_s)
             else:
                 deferred.callback(reply)
 
         self._start_call(call, done)
         return deferred.addCallback(call.parse)
 
-    def _subscribe(self, tubes: list[str], prefetch: int, concurrency: int) -> TwistedSubscription:
-        subscription = TwistedSubscription(self, tubes, prefetch, concurrency)
-        self._invoke(self.core.subscribe, subscription)
-        return subscription
+    def _new_subscription(
+        self, tubes: list[str], prefetch: int, concurrency: int
+    ) -> TwistedSubscription:
+        return TwistedSubscription(self, tubes, prefetch, concurrency)
 
     def _next(
-        self, subscription: TwistedSubscription, timeout_s: float | None = None
-    ) -> Deferred[Reservation | None]:
+        self,
+        subscription: TwistedSubscription,
+        job_type: JobType[T],
+        timeout_s: float | None = None,
+    ) -> Deferred[T | None]:
         """Wait for the next job. Return None if the subscription has ended. Raises TimeoutError."""
-        next_job: Deferred[Reservation | None] = Deferred(subscription.waiting.remove)
+
+        def suspend_if_cancelled(failure: Failure) -> Failure:
+            if isinstance(failure.value, CancelledError):
+                self._suspend(subscription)
+            return failure
+
+        next_job: Deferred[T | None] = Deferred(subscription.waiting.remove)
+        subscription.job_type = job_type
         subscription.waiting.append(next_job)
         subscription.dispatch()
         if timeout_s is not None:
             next_job.addTimeout(timeout_s, self._reactor, _raise_timeout)
-        return next_job
+        return next_job.addErrback(suspend_if_cancelled)
 
     # -- the reactor --------------------------------------------------------------------------
 
@@ -170,14 +181,16 @@ class TwistedDriver(LoopDriver, Service):
         return self._reactor.callLater(delay_s, self._tick)
 
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
-        attempt = _ConnectionAttempt(self, ip or host, port)
+        attempt = _ConnectionAttempt(self)
         try:
             wrap = self._tls and build_tls_wrapper(self._tls, self._reactor)
             factory = wrap(attempt, host) if wrap else attempt
         except ValueError as error:
             self._drop(str(error))
             return None
-        attempt.start(factory)
+        attempt.cancel = self._reactor.connectTCP(
+            ip, port, factory, CONNECT_TIMEOUT_S
+        ).stopConnecting
         return attempt
 
 
@@ -258,53 +271,16 @@ class _Connection(Protocol):
 
 
 class _ConnectionAttempt(ClientFactory):
-    """A factory that tries each address of a host in turn. It also receives the DNS results."""
+    """The factory of one connection."""
 
     noisy = False
     cancel: Callable[[], object]
 
-    def __init__(self, driver: TwistedDriver, host: str, port: int) -> None:
+    def __init__(self, driver: TwistedDriver) -> None:
         self._driver = driver
-        self._reactor = driver._reactor
-        self._host, self._port = host, port
-        self._untried: deque[str] = deque()
-
-    def start(self, factory: ClientFactory) -> None:
-        """Start connecting with `factory`, which is this object or its TLS wrapper."""
-        self._factory = factory
-        if isIPAddress(self._host) or isIPv6Address(self._host):
-            self._connect(self._host)
-            return
-        self._resolution_timer = self._reactor.callLater(
-            CONNECT_TIMEOUT_S, self._try_next_address, f"cannot resolve the host name {self._host}"
-        )
-        self.cancel = self._resolution_timer.cancel
-        self._reactor.nameResolver.resolveHostName(self, self._host, self._port)
-
-    def _connect(self, address: str) -> None:
-        connector = self._reactor.connectTCP(address, self._port, self._factory, CONNECT_TIMEOUT_S)
-        self.cancel = connector.stopConnecting
-
-    def _try_next_address(self, reason: str) -> None:
-        """Connect to the next address, or fail with `reason` if none is left."""
-        if self._untried and not self._driver.core.is_closed:
-            self._connect(self._untried.popleft())
-        else:
-            self._driver._drop(reason)
-
-    def resolutionBegan(self, resolution: object) -> None:
-        pass
-
-    def addressResolved(self, address: Any) -> None:
-        self._untried.append(address.host)
-
-    def resolutionComplete(self) -> None:
-        # Continue from the timer, because a resolver can complete before `start` returns.
-        if self._resolution_timer.active():
-            self._resolution_timer.reset(0)
 
     def buildProtocol(self, addr: object) -> _Connection:
         return _Connection(self._driver)
 
     def clientConnectionFailed(self, connector: object, reason: Failure) -> None:
-        self._try_next_address(reason.getErrorMessage())
+        self._driver._drop(reason.getErrorMessage())

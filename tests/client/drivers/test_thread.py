@@ -1,12 +1,10 @@
-"""Test the blocking client: forked processes and name resolution."""
+"""Test the blocking client: forked processes and shared clients."""
 
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 
 import pytest
@@ -60,37 +58,6 @@ def test_forked_process_gets_its_own_shared_client(cluster):
         os.waitpid(child, 0)
         assert Client.shared(url(cluster)) is queue
         assert queue.peek_next("shared").text != str(queue.session)
-
-
-def test_all_addresses_of_a_host_are_tried(cluster, monkeypatch):
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        found = [
-            (socket.AF_INET, socket.SOCK_STREAM, 0, "", address)
-            for address in (unused.getsockname(), cluster.address(1, "client"))
-        ]
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: list(found))
-        with Client(url(cluster)) as queue:
-            queue.connect(timeout=5)
-            assert queue.session
-
-
-def test_slow_name_resolution_does_not_block_other_threads(cluster, monkeypatch):
-    started, resumed, in_time = threading.Event(), threading.Event(), []
-    resolve = socket.getaddrinfo
-
-    def resolve_slowly(*arguments, **options):
-        started.set()
-        in_time.append(resumed.wait(5))
-        return resolve(*arguments, **options)
-
-    monkeypatch.setattr(socket, "getaddrinfo", resolve_slowly)
-    with Client(url(cluster)) as queue:
-        assert started.wait(5)
-        assert queue.last_error
-        resumed.set()
-        queue.connect()
-    assert in_time[0]
 
 
 def test_shared_client_follows_the_environment(cluster, unreachable_url, monkeypatch):

@@ -1,0 +1,81 @@
+"""The steps that the main thread hands to the I/O thread of the blocking client.
+
+Python runs signal handlers in the main thread, between any two instructions. A handler can raise an
+exception, which would leave the core half updated. It can also call the client, which would wait
+for a lock that the interrupted code holds. The main thread therefore neither runs the core nor
+takes its lock. It appends a step to a queue, which is atomic, and the step runs completely in
+another thread. Other threads cannot be interrupted, so they call the core directly.
+"""
+
+from __future__ import annotations
+
+import os
+import queue
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from raftd.client.calls.base import T
+
+
+class Mailbox:
+    """A queue of steps that run in order, with `lock` held. `wake` wakes the I/O thread."""
+
+    def __init__(self, lock: Any, wake: Callable[[], None]) -> None:
+        self._lock = lock
+        self._wake = wake
+        self._pid = os.getpid()
+        self._main_ident = threading.main_thread().ident
+        self._is_closed = False
+        self.steps: deque[Callable[[], object]] = deque()
+
+    def is_needed(self) -> bool:
+        """Return whether this thread must post its steps. If not, run the earlier steps first."""
+        if threading.get_ident() == self._main_ident:
+            return not self._lock._is_owned()
+        if self.steps and not self._lock._is_owned():
+            with self._lock:
+                self.run()
+        return False
+
+    def post(self, step: Callable[[], object], *, wakes: bool = True) -> None:
+        """Queue a step that raises no exception. Without `wakes`, it waits for the next event."""
+        self.steps.append(step)
+        if self._is_closed:
+            with self._lock:
+                self.run()
+        elif wakes:
+            self._wake()
+
+    def call(self, step: Callable[[], T]) -> T:
+        """Queue a step, and return its result or raise its exception."""
+        # The I/O thread does not run in a forked process, or while the interpreter exits.
+        if os.getpid() != self._pid or sys.is_finalizing():
+            return step()
+        outcomes: queue.SimpleQueue[tuple[Any, Exception | None]] = queue.SimpleQueue()
+
+        def run() -> None:
+            try:
+                outcomes.put((step(), None))
+            except Exception as error:  # raise it in the waiting thread
+                outcomes.put((None, error))
+
+        self.post(run)
+        result: T
+        result, error = outcomes.get()
+        if error is not None:
+            raise error
+        return result
+
+    def run(self) -> None:
+        """Run the queued steps. The caller must hold the lock."""
+        while self.steps:
+            self.steps.popleft()()
+
+    def close(self) -> None:
+        """Let later steps run in their own thread, because the I/O thread is ending."""
+        self._is_closed = True
+        with self._lock:
+            self.run()

@@ -1,0 +1,115 @@
+"""Test how all clients choose among the addresses of a name in the URL."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from contextlib import ExitStack, closing, suppress
+
+import pytest
+
+from raftd.client import Unreachable
+from raftd.client.admin_connection import connect_to_any
+from raftd.client.core import connection, node_choice
+from raftd.client.drivers import asyncio as asyncio_driver
+from raftd.client.drivers import twisted as twisted_driver
+from raftd.testing.local_cluster import LocalCluster, wait_for
+from tests.client.variants import VARIANTS
+
+NAME = "queue.test"
+REFUSING, FROZEN, SILENT, HEALTHY = "127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.1"
+
+every_client = pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory):
+    """The port of a node at HEALTHY. FROZEN accepts connections, and SILENT ignores them."""
+    with ExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster(tmp_path_factory.mktemp("addresses"), 1))
+        cluster.leader()
+        _, port = cluster.address(1, "client")
+        stack.enter_context(socket.create_server((FROZEN, port)))
+        stack.enter_context(socket.create_server((SILENT, port), backlog=0))
+        stack.enter_context(socket.create_connection((SILENT, port)))  # this fills the backlog
+        yield port
+
+
+class Resolver:
+    """A resolver that knows NAME, and answers while `is_answering` is set."""
+
+    def __init__(self, resolve):
+        self.ips = [HEALTHY]
+        self.is_answering = threading.Event()
+        self.is_answering.set()
+        self._resolve = resolve
+
+    def __call__(self, host, port, *arguments, **options):
+        if host == NAME:
+            assert self.is_answering.wait(30)
+        if not (ips := self.ips if host == NAME else [host]):
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        kind, flags = socket.SOCK_STREAM, socket.AI_NUMERICHOST
+        return [found for ip in ips for found in self._resolve(ip, port, type=kind, flags=flags)]
+
+
+@pytest.fixture
+def resolver(monkeypatch):
+    monkeypatch.setattr(socket, "getaddrinfo", resolver := Resolver(socket.getaddrinfo))
+    yield resolver
+    resolver.is_answering.set()
+
+
+@every_client
+@pytest.mark.parametrize("first", [REFUSING, FROZEN, SILENT])
+def test_client_gets_past_the_first_address(port, resolver, monkeypatch, make, first):
+    monkeypatch.setattr(connection, "_HELLO_TIMEOUT_S", 0.3)
+    for driver in (asyncio_driver, twisted_driver):
+        monkeypatch.setattr(driver, "CONNECT_TIMEOUT_S", 0.3)
+    resolver.ips = [first, HEALTHY]
+    with closing(make(f"raftd://{NAME}:{port}", timeout=10)) as queue:
+        assert queue.put("addresses", "a")
+
+
+@pytest.mark.parametrize("first", [REFUSING, FROZEN, SILENT])
+def test_command_gets_past_the_first_address(port, resolver, first):
+    resolver.ips = [first, HEALTHY]
+    with connect_to_any([(NAME, port)], 0.5) as admin:
+        assert admin.address == (NAME, port)
+
+
+@every_client
+def test_result_of_a_slow_lookup_is_used(port, resolver, monkeypatch, make):
+    monkeypatch.setattr(node_choice, "_FIRST_LOOKUP_WAIT_S", 0.05)
+    resolver.is_answering.clear()
+    with closing(make(f"raftd://{NAME}:{port}")) as queue:
+        with pytest.raises(Unreachable):
+            queue.connect(0.05)  # calls time out during the lookup
+        wait_for(lambda: "the lookup is still running" in queue.last_error, 5)
+        resolver.is_answering.set()  # this lookup ends, but no later one
+        resolver.is_answering.clear()
+        assert queue.put("addresses", "a")
+
+
+@every_client
+def test_unknown_name_is_reported_and_retried(port, resolver, make):
+    resolver.ips = []
+    with closing(make(f"raftd://{NAME}:{port}")) as queue:
+        with suppress(Unreachable):
+            queue.connect(0)
+        wait_for(lambda: f"cannot resolve the host name {NAME}: Name or" in queue.last_error, 5)
+        resolver.ips = [HEALTHY]
+        assert queue.put("addresses", "a")
+
+
+@every_client
+def test_closed_client_does_not_connect_after_its_lookup(resolver, make):
+    resolver.is_answering.clear()
+    with socket.create_server((HEALTHY, 0)) as server:
+        url = f"raftd://{NAME}:{server.getsockname()[1]}"
+        with closing(make(url)) as queue, pytest.raises(Unreachable):
+            queue.connect(0)
+        resolver.is_answering.set()
+        server.settimeout(0.1)
+        with pytest.raises(TimeoutError):
+            server.accept()
