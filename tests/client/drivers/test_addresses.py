@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from contextlib import ExitStack, closing, suppress
 
 import pytest
@@ -36,16 +37,18 @@ def port(tmp_path_factory):
 
 
 class Resolver:
-    """A resolver that knows NAME, and answers while `is_answering` is set."""
+    """A resolver that knows NAME, and answers after `delay_s` if `is_answering` is set."""
 
     def __init__(self, resolve):
         self.ips = [HEALTHY]
+        self.delay_s = 0
         self.is_answering = threading.Event()
         self.is_answering.set()
         self._resolve = resolve
 
     def __call__(self, host, port, *arguments, **options):
         if host == NAME:
+            time.sleep(self.delay_s)
             assert self.is_answering.wait(30)
         if not (ips := self.ips if host == NAME else [host]):
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -79,15 +82,12 @@ def test_command_gets_past_the_first_address(port, resolver, first):
 
 
 @every_client
-def test_result_of_a_slow_lookup_is_used(port, resolver, monkeypatch, make):
-    monkeypatch.setattr(node_choice, "_FIRST_LOOKUP_WAIT_S", 0.05)
-    resolver.is_answering.clear()
-    with closing(make(f"raftd://{NAME}:{port}")) as queue:
-        with pytest.raises(Unreachable):
-            queue.connect(0.05)  # calls time out during the lookup
-        wait_for(lambda: "the lookup is still running" in queue.last_error, 5)
-        resolver.is_answering.set()  # this lookup ends, but no later one
-        resolver.is_answering.clear()
+def test_lookup_can_take_longer_than_an_attempt(port, resolver, monkeypatch, make):
+    monkeypatch.setattr(node_choice, "_FIRST_LOOKUP_WAIT_S", 0.2)
+    for driver in (asyncio_driver, twisted_driver):
+        monkeypatch.setattr(driver, "CONNECT_TIMEOUT_S", 0.2)
+    resolver.delay_s = 0.4
+    with closing(make(f"raftd://{NAME}:{port}", timeout=10)) as queue:
         assert queue.put("addresses", "a")
 
 
