@@ -378,7 +378,7 @@ class Jobs:
     def stop(self) -> None:
         """End the subscription and wake any waiting consumers."""
         try:
-            if hasattr(self, "_subscription"):  # the constructor can be interrupted
+            if "_subscription" in vars(self):  # the constructor can be interrupted
                 self._client._unsubscribe(self._subscription)
         except BaseException:  # the caller was interrupted, and may be `__del__`
             self._client._unsubscribe(self._subscription)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from raftd.client.calls.base import Call, T
 from raftd.client.core.core import END_TIMEOUT_S
@@ -283,7 +283,7 @@ class ThreadDriver(Driver):
                 return None
         except BaseException as error:
             if error is not subscription.error:  # the caller was interrupted
-                self._suspend(subscription, getattr(job, "_reservation", None))
+                self._suspend(subscription, cast(Any, job)._reservation if job else None)
             raise
         raise TimeoutError
 
