@@ -32,6 +32,7 @@ USED = [
         ("_tempDataBuffer", "_tempDataLen", "dataBuffer", "offset", "writeSomeData"),
     ),
     ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
+    ("raftd.client.drivers.mailbox", "_thread:RLock", ("_is_owned",)),
     (
         "raftd.web.http.site",
         "twisted.web.http:HTTPChannel",
