@@ -24,7 +24,6 @@ from raftd.jobs.capacity import (
 from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.handlers import (
-    cancel_and_progress,
     damaged_bodies,
     idle_periods,
     operation_table,
@@ -208,7 +207,7 @@ class StateMachine(Queue):
             self.replies.append((gateway.node, number, reply))
             return
         if isinstance(command, c.Detach):
-            clients.detach(self, gateway, number)
+            clients.detach(self, gateway, number, command.delivered_token)
         elif isinstance(command, c.ReleaseSessions):
             connections.close_connections(self, gateway, releases=True)
         else:
@@ -217,6 +216,8 @@ class StateMachine(Queue):
                 return
             if isinstance(command, c.Leave):
                 session.detach_reservations()
+            elif isinstance(command, c.CloseSession):
+                session.delivered_token = command.delivered_token
             gateway.waiting -= session.waiting
             connections.close(self, session)
         connections.close_sessions(self)
@@ -306,7 +307,7 @@ def fire(queue: Queue, timer: Timer) -> None:
     elif kind is Kind.TTR:
         reservation_expiry.ttr_expired(queue, queue.jobs[cast(int, id)])
     elif kind is Kind.TIME_LIMIT:
-        cancel_and_progress.time_limit_expired(queue, queue.jobs[cast(int, id)])
+        reservation_expiry.time_limit_expired(queue, queue.jobs[cast(int, id)])
     elif kind is Kind.PAUSE:
         tube = queue.tubes[cast(str, id)]
         queue.timers.remove(timer)

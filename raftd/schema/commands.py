@@ -110,7 +110,14 @@ class PauseTube(_Command, frozen=True, tag=13):
 
 
 class CloseSession(_Command, frozen=True, tag=14):
-    """End the session of a closed connection, and requeue its jobs."""
+    """End the session of a closed connection, and requeue its jobs.
+
+    `delivered_token` is the highest token among the jobs that the node has sent completely on this
+    connection, 0 if there is no such job, or None if it is unknown. A job with a higher token
+    cannot have started.
+    """
+
+    delivered_token: Annotated[int | None, Since(10, is_optional=True)] = None
 
 
 class Declare(_Command, frozen=True, tag=15):
@@ -181,10 +188,12 @@ class Attach(_Command, frozen=True, tag=20):
 class Detach(_Command, frozen=True, tag=21):
     """Detach a closed connection.
 
-    Its client session is kept for the session timeout.
+    Its client session is kept for the session timeout. `delivered_token` is as in `CloseSession`.
     """
 
     since = 3
+
+    delivered_token: Annotated[int | None, Since(10, is_optional=True)] = None
 
 
 class SessionRequest(_Command, frozen=True, tag=22):

@@ -250,8 +250,9 @@ class Fail(_Operation, frozen=True, tag=8):
     """Release jobs after a failed attempt, and store `error` and `traceback` with them.
 
     With `unless_backoff` (since feature level 4), the policy's backoff overrides `delay_ms`.
-    With `default_backoff` (ignored before feature level 7), `retries.DEFAULT_BACKOFF` applies if
-    neither `delay_ms` nor the policy specifies a delay.
+    If neither `delay_ms` nor the policy specifies a delay, the default backoff applies: with
+    `default_backoff` (since feature level 7) after each failure, and otherwise (since feature level
+    10) from the second failure on.
     """
 
     jobs: list[JobAndToken]

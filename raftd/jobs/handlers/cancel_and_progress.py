@@ -1,4 +1,4 @@
-"""Transitions that control a job's attempt: its start, progress, time limit and cancellation."""
+"""Transitions that control a job's attempt: its start, progress and cancellation."""
 
 from __future__ import annotations
 
@@ -6,10 +6,8 @@ from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.model.job import Job, JobState
-from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
-from raftd.jobs.policies import removal, retries
-from raftd.jobs.sessions import waits
+from raftd.jobs.policies import removal
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
 from raftd.schema import replies as r
@@ -55,16 +53,3 @@ def cancel_job(queue: Queue, job: Job) -> None:
     elif job.id not in queue.tracking.cancelled:
         queue.tracking.cancelled.add(job.id)
         attempts.notify_worker(queue, job, "cancelled")
-
-
-def time_limit_expired(queue: Queue, job: Job) -> None:
-    """Fail the attempt of a job that has run for too long, and notify its worker."""
-    attempt = queue.tracking.attempts[job.id]
-    seconds = f"{(attempt.limit_ms - attempt.started_ms) / 1000:.3f}".rstrip("0").rstrip(".")
-    error = f"the time limit of {seconds} s was exceeded"
-    attempts.notify_worker(queue, job, "time_limit")
-    waits.job_timed_out(queue, job)
-    reservations.end_reservation(queue, job)
-    queue.store_error(job.id, error)
-    attempts.record_failure(queue, job, attempts.find_worker(queue, job), error)
-    retries.job_failed(queue, job, 0, JobEventKind.FAILED, None)

@@ -14,7 +14,8 @@ from raftd.jobs.handlers import cancel_and_progress, parent_closing
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
-from raftd.jobs.policies import records, removal, retries
+from raftd.jobs.policies import failures, records, removal
+from raftd.jobs.policies.failures import Cause, Report
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
 from raftd.jobs.tracking.departures import Departure
@@ -22,7 +23,7 @@ from raftd.jobs.workflows import parents_and_replacements
 from raftd.limits import MAX_KICKED_JOBS
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BACKOFF_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.users import Right
 
 _DELETED, _COMPLETED = JobEventKind.DELETED, Departure.COMPLETED  # avoids slow enum lookups
@@ -112,12 +113,10 @@ def release(
     job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
-    reservations.end_reservation(queue, job)
     job.pri = job.pri if pri is None else pri
-    activity = queue.edit_activity(job)
-    activity.delay_ms = delay_ms
-    activity.releases += 1
-    retries.requeue(queue, job, delay_ms, JobEventKind.RELEASED, session.key)
+    queue.edit_activity(job).delay_ms = delay_ms
+    report = Report(delay_ms=delay_ms, sender=session.key)
+    failures.end_attempt(queue, job, queue.holder(job), Cause.RELEASED, report)
     return r.Released()
 
 
@@ -135,16 +134,8 @@ def fail(
     job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
-    reservations.end_reservation(queue, job)
-    policy = job.tube.policy
-    if policy is not None and policy.backoff_ms:
-        delay_ms = 0 if unless_backoff else delay_ms
-    elif default_backoff and not delay_ms and queue.level >= BACKOFF_LEVEL:
-        failures = records.failed_attempts(queue, job)
-        delay_ms = retries.backoff_ms(retries.DEFAULT_BACKOFF, id, failures)
-    queue.edit_activity(job).delay_ms = delay_ms
-    _store_failure(queue, job, error, traceback)
-    retries.job_failed(queue, job, delay_ms, JobEventKind.FAILED, session.key)
+    report = Report(error, traceback, delay_ms, unless_backoff, default_backoff, session.key)
+    failures.end_attempt(queue, job, queue.holder(job), Cause.FAILED, report)
     return r.Released()
 
 
@@ -154,9 +145,8 @@ def dead_letter(
     job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
-    reservations.end_reservation(queue, job)
-    _store_failure(queue, job, error, traceback)
-    retries.last_attempt_failed(queue, job, "rejected", JobEventKind.FAILED, session.key)
+    report = Report(error, traceback, sender=session.key)
+    failures.end_attempt(queue, job, queue.holder(job), Cause.REJECTED, report)
     return r.Buried()
 
 
@@ -176,15 +166,11 @@ def bury(
     job.pri = job.pri if pri is None else pri
     queue.edit_activity(job).buries += 1
     if error:
-        _store_failure(queue, job, error, traceback)
+        queue.store_error(job.id, error)
+        attempts.record_failure(queue, job, attempts.find_worker(queue, job), error, traceback)
     if not removal.remove_if_cancelled(queue, job, JobEventKind.BURIED, session.key):
         placement.make_buried(queue, job, JobEventKind.BURIED, session.key)
     return r.Buried()
-
-
-def _store_failure(queue: Queue, job: Job, error: str, traceback: str) -> None:
-    queue.store_error(job.id, error)
-    attempts.record_failure(queue, job, attempts.find_worker(queue, job), error, traceback)
 
 
 def touch(queue: Queue, session: AnySession, id: int, token: int) -> r.Touched | Refusal:

@@ -29,7 +29,7 @@ NO_NODE = 0
 class AnySession:
     """A session that can reserve jobs."""
 
-    __slots__ = ("is_closed", "key", "login", "name", "releases", "reserved")
+    __slots__ = ("delivered_token", "is_closed", "key", "login", "name", "releases", "reserved")
 
     def __init__(self, key: SessionKey) -> None:
         self.key = key
@@ -38,8 +38,20 @@ class AnySession:
         self.is_closed = False
         #: Whether closing the session releases its jobs without recording a failed attempt.
         self.releases = False
+        #: The highest token that the session's closed connections can have delivered, or None if it
+        #: is unknown. Since feature level 10.
+        self.delivered_token: int | None = None
         #: (token, job id), in reservation order.
         self.reserved: JobIndex = SortedPages()
+
+    @property
+    def is_connection(self) -> bool:
+        """Whether this is the session of one connection, as that of a beanstalkd client."""
+        return self.key[0] != NO_NODE
+
+    def is_undelivered(self, job: Job) -> bool:
+        """Return whether it is certain that the client has not received its reserved `job`."""
+        return self.delivered_token is not None and job.token > self.delivered_token
 
     def holds(self, job: Job) -> bool:
         """Return whether this session holds the current reservation of `job`."""
@@ -180,6 +192,9 @@ class ClientSession(AnySession):
     @property
     def number(self) -> int:
         return self.key[1]
+
+    def is_undelivered(self, job: Job) -> bool:
+        return self.attached_to is None and super().is_undelivered(job)
 
     def remove_reservation(self, job: Job) -> None:
         try:

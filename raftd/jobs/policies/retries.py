@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from raftd.jobs import placement, reservations
 from raftd.jobs.model.job import Job, SessionKey
 from raftd.jobs.model.job_events import JobEventKind
@@ -17,8 +19,24 @@ from raftd.schema.policy import THOUSANDTHS, DeadReason, Policy
 #: Maximum retry jitter, in thousandths of the delay. It spreads out the retries of jobs that failed
 #: together.
 _JITTER = 100
-#: Retry delays that keep a worker from spinning on a failing job.
+#: The delays that `Fail.default_backoff` selects. From feature level 10 on, only the first applies.
 DEFAULT_BACKOFF = Policy(backoff_ms=(100,), backoff_factor=2 * THOUSANDTHS, backoff_max_ms=10_000)
+#: The longest default delay after a short attempt. It exceeds the time that a worker needs to
+#: restart, and the time in which it tries thousands of other failing jobs.
+_MAX_DEFAULT_DELAY_MS = 3_600_000
+
+
+def to_default_backoff(run_ms: int) -> Policy:
+    """Return the backoff for a job that has failed again, after an attempt of `run_ms`.
+
+    The delays are multiples of the attempt's duration. With shorter delays, one of two slow jobs
+    would always be ready when the other fails, and the jobs behind them would never run.
+    """
+    return replace(
+        DEFAULT_BACKOFF,
+        backoff_ms=(max(run_ms, *DEFAULT_BACKOFF.backoff_ms),),
+        backoff_max_ms=max(2 * run_ms, _MAX_DEFAULT_DELAY_MS),
+    )
 
 
 def backoff_ms(policy: Policy, job: int, attempts: int) -> int:

@@ -20,7 +20,7 @@ from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
 from raftd.schema import replies as r
 from raftd.schema.commands import Attach, AttachAs
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import FAILURES_LEVEL, VERSION_0_3_LEVEL
 
 
 def attach(
@@ -42,6 +42,7 @@ def attach(
     elif session.attached_to is not None:
         node, older_number = session.attached_to
         del queue.gateways[node].attached[older_number]
+        session.delivered_token = None
         queue.send_reply(session, r.TakenOver())
         waits.suspend(queue, session)
     elif clients.detaching.pop(session.number, None) is not None:
@@ -49,6 +50,8 @@ def attach(
     else:
         queue.timers.remove((session.until_ms, Kind.DETACHED, session.number))
         session.until_ms = 0
+    if session.delivered_token is None and queue.level >= FAILURES_LEVEL:
+        session.delivered_token = queue.last_token
     session.epoch += 1
     session.name = command.name
     session.login, session.owner = login, owner or session.owner
@@ -57,10 +60,19 @@ def attach(
     return r.Attached(session.number, session.epoch, session.last_id)
 
 
-def detach(queue: Queue, gateway: GatewayState, number: int) -> None:
-    """Detach a closed connection, unless another one has replaced it."""
+def detach(
+    queue: Queue, gateway: GatewayState, number: int, delivered_token: int | None = None
+) -> None:
+    """Detach a closed connection, unless another one has replaced it.
+
+    `delivered_token` is as in `commands.CloseSession`.
+    """
     session = gateway.attached.pop(number, None)
     if session is not None:
+        if delivered_token is None or session.delivered_token is None:
+            session.delivered_token = None
+        else:
+            session.delivered_token = max(session.delivered_token, delivered_token)
         session.attached_to = None
         queue.clients.detaching[session.number] = session
 

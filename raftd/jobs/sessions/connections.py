@@ -11,14 +11,13 @@ from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.model.job import Job, JobState
-from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import ConnectionSession, GatewayState
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import retries, tube_expiry
+from raftd.jobs.policies import failures, tube_expiry
+from raftd.jobs.policies.failures import Cause, Report
 from raftd.jobs.sessions import clients
 from raftd.jobs.state import Queue
 from raftd.jobs.step_budget import COSTS_BEFORE_LEVEL_2
-from raftd.jobs.tracking import attempts
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -238,11 +237,5 @@ def close_sessions(queue: Queue) -> None:
         token, id = oldest
         job = queue.jobs.get(id)
         if job is not None and job.state is JobState.RESERVED and job.token == token:
-            is_released = session.releases or token in queue.clients.prefetched
-            reservations.end_reservation(queue, job)
-            if is_released:
-                queue.edit_activity(job).releases += 1
-                retries.requeue(queue, job, 0, JobEventKind.RELEASED, None)
-            else:
-                attempts.record_failure(queue, job, session.name, "the worker disconnected")
-                retries.job_failed(queue, job, 0, JobEventKind.REQUEUED, None)
+            cause = Cause.STOPPED if session.releases else Cause.DISCONNECTED
+            failures.end_attempt(queue, job, session, cause, Report("the worker disconnected"))

@@ -139,20 +139,16 @@ def suspend(queue: Queue, session: ClientSession) -> None:
             remove_from_waiters(wait)
 
 
-def job_timed_out(queue: Queue, job: Job) -> bool:
-    """Record that the time to run or time limit of `job` has expired. Return whether it was in
-    progress.
+def job_timed_out(queue: Queue, job: Job) -> None:
+    """Record that the time to run or time limit of `job` has expired.
 
     Until its next request, the client is assumed not to have started a prefetched job in place of
     the expired one. A hung client thus loses all its jobs, but only those in progress incur a
     failed attempt.
     """
-    if _is_prefetched(queue, job):
-        return False
-    if (wait := _find_subscription(queue, job)) is not None:
+    if not is_prefetched(queue, job) and (wait := _find_subscription(queue, job)) is not None:
         timeouts = wait.session.recent_timeouts
         timeouts[wait.request_id] = timeouts.get(wait.request_id, 0) + 1
-    return True
 
 
 def find_running_since_ms(queue: Queue, job: Job) -> int | None:
@@ -162,11 +158,12 @@ def find_running_since_ms(queue: Queue, job: Job) -> int | None:
     delivery.
     """
     attempt = queue.tracking.attempts.get(job.id)
-    has_started = (attempt is not None and attempt.limit_ms) or not _is_prefetched(queue, job)
+    has_started = (attempt is not None and attempt.limit_ms) or not is_prefetched(queue, job)
     return attempts.find_started_ms(queue, job) if has_started else None
 
 
-def _is_prefetched(queue: Queue, job: Job) -> bool:
+def is_prefetched(queue: Queue, job: Job) -> bool:
+    """Return whether a reserved job waits behind the jobs that its client has in progress."""
     if job.token in queue.clients.prefetched:
         return True
     wait = _find_subscription(queue, job)

@@ -542,6 +542,14 @@ class TubeBasesPiece(Piece, frozen=True, tag=57):
     rows: list[tuple[str, tuple[int, int]]]
 
 
+class DeliveredPiece(Piece, frozen=True, tag=71):
+    """The `delivered_token` of the preceding session, if it is known."""
+
+    since = 10
+
+    token: int
+
+
 class DeparturesPiece(Piece, frozen=True, tag=60):
     """The number of jobs that have left the queue: (departure, count), without counts of 0."""
 
@@ -573,6 +581,7 @@ SessionStatePiece = (
     | ClosedPiece
     | ReleasesPiece
     | WorkerPiece
+    | DeliveredPiece
     | WaitersPiece
     | AllWaitersPiece
     | WaitingPiece

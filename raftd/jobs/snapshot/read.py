@@ -350,9 +350,9 @@ class Loader:
                 gateway.waiting += piece.waiting
                 self._load_watching(session, piece)
             case p.ReservationsPiece():
-                if self._session is None:
-                    raise KeyError("reservation record has no preceding session record")
-                self._load_reservations(self._session, piece.reserved)
+                self._load_reservations(self._last_session, piece.reserved)
+            case p.DeliveredPiece():
+                self._last_session.delivered_token = piece.token
             case p.ClosingPiece() | p.EndedPiece():
                 session = self._add_closing_session(piece.key, 0)
                 session.watched = {}
@@ -396,6 +396,12 @@ class Loader:
                     (id, jobs if reply is None else reply) for id, reply, jobs in piece.rows
                 )
                 self._client.late_replies.update(piece.late)
+
+    @property
+    def _last_session(self) -> AnySession:
+        if self._session is None:
+            raise KeyError("record has no preceding session record")
+        return self._session
 
     @property
     def _client(self) -> ClientSession:

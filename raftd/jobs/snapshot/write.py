@@ -261,6 +261,8 @@ def _dump_dependencies(workflows: Workflows, max_items: int) -> Iterator[p.Piece
 
 
 def _dump_reserved(session: AnySession, max_items: int) -> Iterator[p.Piece]:
+    if session.delivered_token is not None:
+        yield p.DeliveredPiece(session.delivered_token)
     for reserved in _batches(session.reserved, max_items):
         yield p.ReservationsPiece([(id, token) for token, id in reserved])
 

@@ -27,6 +27,17 @@ def find_started_ms(queue: Queue, job: Job) -> int:
     return attempt.started_ms if attempt is not None else job.deadline_ms - job.ttr_ms
 
 
+def find_run_ms(queue: Queue, job: Job) -> int:
+    """Return the duration of a reserved job's attempt.
+
+    Time after the attempt's deadline does not count, because timers fire late after an outage.
+    """
+    attempt = queue.tracking.attempts.get(job.id)
+    limit_ms = attempt.limit_ms if attempt is not None else 0
+    ended_ms = min(queue.now_ms, job.deadline_ms, limit_ms or queue.now_ms)
+    return ended_ms - find_started_ms(queue, job)
+
+
 def get_or_create(queue: Queue, job: Job) -> AttemptState:
     """Return the state of a reserved job's attempt. Call this before its deadline changes."""
     attempt = queue.tracking.attempts.get(job.id)

@@ -1,0 +1,126 @@
+"""The rule for attempts that do not finish (docs/reference/rules.md: Failed attempts).
+
+An attempt that starts and does not finish is a failure, counted once with its error, unless its
+handler handed the job back or its worker was told to stop. A job that keeps failing waits longer
+each time, so that the jobs behind it run (I62).
+
+Callers state only the cause. `end_attempt` decides whether the attempt has failed and how long the
+job waits, and `retries.py` then applies the tube's policy.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+from raftd.jobs import reservations
+from raftd.jobs.model.job import Job, SessionKey
+from raftd.jobs.model.job_events import JobEventKind
+from raftd.jobs.model.session import AnySession
+from raftd.jobs.policies import records, retries
+from raftd.jobs.sessions import waits
+from raftd.jobs.state import Queue
+from raftd.jobs.tracking import attempts
+from raftd.schema.levels import BACKOFF_LEVEL, FAILURES_LEVEL
+from raftd.schema.policy import NO_POLICY
+
+
+class Cause(Enum):
+    """The reason why a reservation ends although its job is neither deleted nor buried."""
+
+    RELEASED = auto()  # the handler handed the job back
+    FAILED = auto()  # the handler reported an error
+    REJECTED = auto()  # the handler declared the job dead
+    STOPPED = auto()  # the worker or its node shut down gracefully
+    DISCONNECTED = auto()  # the worker's connection closed, or its session expired
+    TIME_TO_RUN = auto()
+    TIME_LIMIT = auto()
+
+
+class Report(NamedTuple):
+    """The details of an attempt's end, as in `operations.Fail`. `sender` has reported them."""
+
+    error: str = ""
+    traceback: str = ""
+    delay_ms: int = 0
+    unless_backoff: bool = False
+    default_backoff: bool = False
+    sender: SessionKey | None = None
+
+
+#: The job event for each cause, if the attempt has failed and if it has not.
+_EVENTS = {
+    Cause.DISCONNECTED: (JobEventKind.REQUEUED, JobEventKind.RELEASED),
+    Cause.TIME_TO_RUN: (JobEventKind.TIMED_OUT, JobEventKind.TIMED_OUT),
+}
+_DEFAULT_EVENTS = (JobEventKind.FAILED, JobEventKind.RELEASED)
+#: The causes that beanstalkd also detects. It requeues the job immediately.
+_BEANSTALKD_CAUSES = (Cause.DISCONNECTED, Cause.TIME_TO_RUN)
+
+
+def end_attempt(
+    queue: Queue, job: Job, holder: AnySession | None, cause: Cause, report: Report
+) -> None:
+    """End the reservation of `job`, and requeue the job or declare it dead.
+
+    `holder` is the session that has the reservation, or None if only the token remains, as with an
+    HTTP worker.
+    """
+    is_failure = _is_failure(queue, job, holder, cause)
+    failure_event, other_event = _EVENTS.get(cause, _DEFAULT_EVENTS)
+    is_as_in_beanstalkd = (
+        cause in _BEANSTALKD_CAUSES
+        and job.tube.policy is None
+        and holder is not None
+        and holder.is_connection
+    )
+    run_ms = attempts.find_run_ms(queue, job)
+    if cause is Cause.TIME_TO_RUN or cause is Cause.TIME_LIMIT:
+        waits.job_timed_out(queue, job)
+    reservations.end_reservation(queue, job)
+
+    if not is_failure:
+        if is_as_in_beanstalkd:  # `stats-job` must not show a release
+            queue.edit_policy_record(job).ignored_attempts += 1
+        else:
+            queue.edit_activity(job).releases += 1
+        retries.requeue(queue, job, report.delay_ms, other_event, report.sender)
+        return
+
+    if queue.level >= FAILURES_LEVEL or cause not in _BEANSTALKD_CAUSES:
+        queue.store_error(job.id, report.error)
+    worker = holder.name if holder is not None else ""
+    attempts.record_failure(queue, job, worker, report.error, report.traceback)
+    if cause is Cause.REJECTED:
+        retries.last_attempt_failed(queue, job, "rejected", failure_event, report.sender)
+        return
+    delay_ms = 0 if is_as_in_beanstalkd else _choose_delay_ms(queue, job, report, run_ms)
+    if delay_ms or cause is Cause.FAILED:
+        queue.edit_activity(job).delay_ms = delay_ms
+    retries.job_failed(queue, job, delay_ms, failure_event, report.sender)
+
+
+def _is_failure(queue: Queue, job: Job, holder: AnySession | None, cause: Cause) -> bool:
+    if cause is Cause.RELEASED or cause is Cause.STOPPED:
+        return False
+    if cause is Cause.FAILED or cause is Cause.REJECTED:
+        return True
+    if queue.level < FAILURES_LEVEL:
+        return cause is Cause.TIME_LIMIT or not waits.is_prefetched(queue, job)
+    if holder is not None and holder.is_undelivered(job):
+        return False
+    return waits.find_running_since_ms(queue, job) is not None
+
+
+def _choose_delay_ms(queue: Queue, job: Job, report: Report, run_ms: int) -> int:
+    """Return the delay after a failure, or 0 for the policy's backoff if there is one."""
+    if (job.tube.policy or NO_POLICY).backoff_ms:
+        return 0 if report.unless_backoff else report.delay_ms
+    if report.delay_ms:
+        return report.delay_ms
+    count = records.failed_attempts(queue, job)
+    if queue.level >= FAILURES_LEVEL and count > 1:
+        return retries.backoff_ms(retries.to_default_backoff(run_ms), job.id, count)
+    if report.default_backoff and queue.level >= BACKOFF_LEVEL:
+        return retries.backoff_ms(retries.DEFAULT_BACKOFF, job.id, count)
+    return 0
