@@ -288,3 +288,45 @@ def test_pause_without_an_end_lasts_until_the_tube_is_resumed(listener):
     assert listener.reserve() == []
     assert listener.request("POST", "/v1/tubes/t/resume")[1]["pause_left_s"] == 0
     assert len(listener.reserve()) == 1
+
+
+# -- texts that workers report ------------------------------------------------------------------
+
+INVALID_TEXTS = [
+    (rb"\ud83d\udc4d \ud83d", "👍 \ufffd"),
+    (rb"\udc4d \\ud83d \u0000", "\ufffd \\ud83d \0"),
+    ("größ".encode()[:-1], "grö\ufffd"),
+]
+
+
+@pytest.mark.parametrize("action", ["fail", "dead-letter", "bury"])
+@pytest.mark.parametrize(("text", "stored"), INVALID_TEXTS)
+def test_invalid_unicode_in_an_error_is_replaced(listener, action, text, stored):
+    listener.request("POST", PUT, {"body": "x"})
+    (job,) = listener.reserve()
+    report = b'{"token": %d, "error": "%b", "traceback": "%b"}' % (job["token"], text, text)
+    assert listener.request("POST", f"/v1/jobs/1/{action}", report, JSON)[0] == 204
+    assert (show(listener)["error"], show(listener)["traceback"]) == (stored, stored)
+
+
+@pytest.mark.parametrize(("text", "stored"), INVALID_TEXTS)
+def test_invalid_unicode_in_progress_is_replaced(listener, text, stored):
+    listener.request("POST", PUT, {"body": "x"})
+    (job,) = listener.reserve()
+    report = b'{"token": %d, "fraction": 0.5, "text": "%b"}' % (job["token"], text)
+    assert listener.request("POST", "/v1/jobs/1/progress", report, JSON)[0] == 200
+    assert listener.node.machine.tracking.attempts[1].progress_text == stored
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (PUT, rb'{"body": "\ud83d"}'),
+        ("/v1/jobs/1/fail", rb'{"error": "\ud83d"}'),
+        ("/v1/jobs/1/fail", rb'{"token": 1, "error": "\ud83d'),
+        ("/v1/jobs/1/fail", b"[" * 100_000),
+    ],
+    ids=["job", "no token", "incomplete", "nested"],
+)
+def test_other_invalid_bodies_are_rejected(unchanged, path, body):
+    assert unchanged.request("POST", path, body, JSON)[0] == 400

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from enum import Enum, auto
 from functools import cache, lru_cache
 from types import NoneType
@@ -78,6 +79,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     body: Any = None
     decoder: msgspec.json.Decoder[Any]  # for `body`
     body_is_optional: bool = False
+    repairs_text: bool = False  # whether invalid Unicode in the body is replaced, not rejected
     raw: type[msgspec.Struct] | None = None
     key: Any = None  # the type of the Idempotency-Key header, if supported
     problems: tuple[str, ...] = ()
@@ -267,6 +269,9 @@ def _read_body(call: HttpRequest, route: Route) -> Any:
     try:
         return _decode(to_utf8(call.body), route)
     except UNDECODABLE as error:
+        if route.repairs_text:
+            with suppress(ValueError, *UNDECODABLE):
+                return _decode(_repair_text(call.body), route)
         raise BadRequest(f"body: {describe_error(error)}") from None
 
 
@@ -291,6 +296,16 @@ def to_utf8(body: bytes) -> bytes:
     Raises UnicodeDecodeError."""
     encoding = "utf-8" if body.startswith(b'{"') else json.detect_encoding(body)
     return body if encoding == "utf-8" else body.decode(encoding).encode()
+
+
+def _repair_text(body: bytes) -> bytes:
+    """Return a JSON body in UTF-8, with U+FFFD for invalid bytes and unpaired surrogates.
+
+    Raises ValueError or RecursionError.
+    """
+    value = json.loads(body.decode(json.detect_encoding(body), "replace"))
+    text = json.dumps(value, ensure_ascii=False)
+    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode()
 
 
 def _convert_whole_floats(value: Any) -> Any:

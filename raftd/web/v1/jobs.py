@@ -45,6 +45,8 @@ MAX_HISTORY_EVENTS = 1_000
 
 _RESERVATION_PROBLEMS = ("no-such-job", "stale-token", "outcome-unknown")
 _PERFORM_PROBLEMS = (*_RESERVATION_PROBLEMS, "older-node")
+#: The options of a route to which a worker reports free text. A rejection would lose the report.
+_REPORT: dict[str, Any] = {"problems": _PERFORM_PROBLEMS, "repairs_text": True}
 _MANAGE_PROBLEMS = ("older-node", "outcome-unknown")
 _RESERVED_ID = {"id": "$response.body#/jobs/0/id"}
 _TOKEN = "$response.body#/jobs/0/token"
@@ -100,8 +102,9 @@ class Bury(Failure):
 
 
 class Retry(Failure):
-    """A failed attempt. Without `delay_s`, the tube's backoff or the default backoff applies.
-    With `unless_backoff`, the tube's backoff overrides `delay_s`."""
+    """A failed attempt. Without `delay_s`, the tube's backoff or the default backoff applies. With
+    0, the default backoff applies from the second failure on. With `unless_backoff`, the tube's
+    backoff overrides `delay_s`."""
 
     delay_s: s.Delay | None = None
     unless_backoff: bool = False
@@ -326,7 +329,7 @@ class JobApi(QueueApi):
         operation = operations.Release(_held(request), s.ms(options.delay_s), options.priority)
         await self._change_job(request, operation)
 
-    @route("POST", "/v1/jobs/{id}/fail", body=Retry, problems=_PERFORM_PROBLEMS)
+    @route("POST", "/v1/jobs/{id}/fail", body=Retry, **_REPORT)
     async def _fail(self, request: RoutedRequest) -> None:
         """Record a failed attempt. The job is retried unless it has no attempts left."""
         retry: Retry = request.body
@@ -340,14 +343,14 @@ class JobApi(QueueApi):
         )
         await self._change_job(request, operation)
 
-    @route("POST", "/v1/jobs/{id}/dead-letter", body=Failure, problems=_PERFORM_PROBLEMS)
+    @route("POST", "/v1/jobs/{id}/dead-letter", body=Failure, **_REPORT)
     async def _dead_letter(self, request: RoutedRequest) -> None:
         """Move a job to the dead letter tube now, or bury it if the policy does not name one."""
         failure: Failure = request.body
         operation = operations.DeadLetter(_held(request), failure.error, failure.traceback)
         await self._change_job(request, operation)
 
-    @route("POST", "/v1/jobs/{id}/bury", body=Bury, problems=_PERFORM_PROBLEMS)
+    @route("POST", "/v1/jobs/{id}/bury", body=Bury, **_REPORT)
     async def _bury(self, request: RoutedRequest) -> None:
         """Bury a job until it is kicked."""
         bury: Bury = request.body
@@ -359,7 +362,7 @@ class JobApi(QueueApi):
         """Touch a job to restart its time to run."""
         return await self._update_reservation(request, operations.Touch(_held(request)))
 
-    @route("POST", "/v1/jobs/{id}/progress", body=Progress, problems=_PERFORM_PROBLEMS)
+    @route("POST", "/v1/jobs/{id}/progress", body=Progress, **_REPORT)
     async def _report_progress(self, request: RoutedRequest) -> Touched:
         """Report the progress of a reserved job. This does not restart its time to run."""
         progress: Progress = request.body
