@@ -28,7 +28,13 @@ from raftd.server.auth.authentication import Authentication
 from raftd.server.auth.read_permissions import Permissions, is_login_valid
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
-from raftd.server.runtime.sockets import is_secure, tune, unsent, write_immediately
+from raftd.server.runtime.sockets import (
+    is_secure,
+    tune,
+    unsent,
+    unsent_in_kernel,
+    write_immediately,
+)
 
 #: The maximum time in milliseconds spent on one connection per reactor iteration, so that one
 #: client cannot delay the others for long. It counts toward `limiter.CLIENT_BUDGET_MS`.
@@ -87,6 +93,8 @@ _TRANSITIONS = {
 }
 _ACCEPTS_REQUESTS = (ConnectionState.OPEN, ConnectionState.HALF_CLOSED)
 _CLOSES_AFTER_REPLIES = (ConnectionState.HALF_CLOSED, ConnectionState.ENDING)
+#: In the other states, a reservation ends as soon as its job has been sent.
+_CAN_START_JOBS = (ConnectionState.OPEN, ConnectionState.QUIT)
 _CLOSED = ConnectionState.CLOSED
 
 
@@ -150,6 +158,7 @@ class ClientConnection(Protocol, ABC):
 
     def _advance(self, event: ConnectionEvent) -> None:
         self._state = _TRANSITIONS[self._state][event]
+        self.session.deliveries.is_open &= self._state in _CAN_START_JOBS
 
     def request_started(self, size: int) -> None:
         """Count a request of `size` bytes as in flight."""
@@ -282,6 +291,7 @@ class ClientConnection(Protocol, ABC):
     def abort(self) -> None:
         """Close the connection immediately, without sending buffered data."""
         self._advance(ConnectionEvent.CLOSE)
+        self._discard_unsent_jobs()
         self.transport.abortConnection()
 
     # -- Twisted's side -----------------------------------------------------------------------
@@ -290,6 +300,7 @@ class ClientConnection(Protocol, ABC):
         tune(self.transport)
         self.transport.registerProducer(self, True)
         self.session = self.node.open_session(self.abort)
+        self._out = self.session.deliveries.output
         self._limiter.start_login_timeout(self)
         login = self.authentication.by_certificate(self.transport)
         if login is not None:
@@ -311,6 +322,7 @@ class ClientConnection(Protocol, ABC):
             if timer is not None:
                 timer.cancel()
         self._progress_timer = self._reply_timer = None
+        self._discard_unsent_jobs()
         self.session.close()
         self.node.wake()
 
@@ -345,7 +357,8 @@ class ClientConnection(Protocol, ABC):
         self._finish_if_done()
 
     def stopProducing(self) -> None:
-        """Do nothing: connectionLost follows."""
+        """Find the unsent jobs while the socket still exists. `connectionLost` follows."""
+        self._discard_unsent_jobs()
 
     def hung_up(self, is_gone: bool) -> None:
         """See `LimitedConnection.hung_up`. Received requests are still executed, but the client no
@@ -479,10 +492,18 @@ class ClientConnection(Protocol, ABC):
             self._log.failure("internal error: closed the connection; the node is still running")
             self.abort()
 
+    def _discard_unsent_jobs(self) -> None:
+        self.session.deliveries.cut_off(self._count_sent_bytes)
+
+    def _count_sent_bytes(self) -> int:
+        return self._written - unsent(self.transport) - unsent_in_kernel(self.transport)
+
     def _flush(self) -> None:
         if self._state is _CLOSED or not self._out:
             self._out.clear()
             return
+        if (deliveries := self.session.deliveries).unwritten:
+            deliveries.write_started(self._written, self._count_sent_bytes)
         data = b"".join(self._out)
         self._out.clear()
         self._written += len(data)

@@ -10,8 +10,10 @@ from msgspec.structs import replace
 from OpenSSL import SSL
 from twisted.internet import tcp
 from twisted.internet.address import IPv4Address
+from twisted.internet.error import ConnectionLost
 from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock
+from twisted.python.failure import Failure
 
 from raftd.config import Tls, TlsMode
 from raftd.jobs.model.job import JobState
@@ -240,3 +242,53 @@ def test_budget_counts_encrypted_replies(node, tmp_path):
     for transport in node.transports:
         transport.receive()
     assert limiter.replies.used_bytes == 0
+
+
+# -- undelivered jobs ---------------------------------------------------------------------------
+
+
+def reserve_without_reading(node, listener):
+    """Reserve job 3, which is small, and the large job 4. Return the connection's transport."""
+    node.producer.submit(o.SetPolicies([PolicyChange("batch", Policy(max_attempts=1))]))
+    node.producer.submit(put(b"small", BODY, tube="batch"), ms=100)
+    if listener == "http":
+        return node.reserve(2)
+    connection = node.connect(listener)
+    if listener == "line":
+        connection.protocol.dataReceived(b"watch batch\r\nignore default\r\n" + b"reserve\r\n" * 2)
+    else:
+        hello = w.SessionHello("sim", b"w" * 16, level=FEATURE_LEVEL)
+        request = w.OperationRequest(1, 0, [], o.Subscribe(["batch"], 2))
+        connection.protocol.dataReceived(w.encode_hello(hello) + w.encode_request(request))
+    node.cluster.run(100)
+    return connection.transport
+
+
+def exceed_budget(node, transport):
+    node.cluster.run(6_000)  # a stalled transfer is not protected
+    node.request("line", 80)
+    assert transport.aborted
+    transport.reactor.advance(0)
+
+
+def reset(node, transport):
+    transport.connectionLost(Failure(ConnectionLost()))
+
+
+@pytest.mark.parametrize("close", [exceed_budget, reset])
+@pytest.mark.parametrize(
+    ("listener", "states"),
+    [
+        ("line", [JobState.BURIED, JobState.READY]),
+        ("client", [JobState.BURIED, JobState.READY]),
+        ("http", [JobState.READY, JobState.READY]),  # both jobs are in one reply
+    ],
+)
+def test_only_delivered_jobs_fail_when_the_connection_closes(node, listener, states, close):
+    transport = reserve_without_reading(node, listener)
+    jobs = [node.cluster[1].machine.jobs[id] for id in (3, 4)]
+    assert [job.state for job in jobs] == [JobState.RESERVED] * 2
+    close(node, transport)
+    node.http._clock.advance(1)
+    node.cluster.run(SESSION_TIMEOUT_MS + 500)
+    assert [job.state for job in jobs] == states

@@ -80,7 +80,8 @@ def end_attempt(
     reservations.end_reservation(queue, job)
 
     if not is_failure:
-        if is_as_in_beanstalkd:  # `stats-job` must not show a release
+        # beanstalkd's `stats-job` shows no release here, but hiding it takes memory.
+        if is_as_in_beanstalkd and not queue.is_memory_low:
             queue.edit_policy_record(job).ignored_attempts += 1
         else:
             queue.edit_activity(job).releases += 1
@@ -113,7 +114,7 @@ def _is_failure(queue: Queue, job: Job, holder: AnySession | None, cause: Cause)
 
 
 def _choose_delay_ms(queue: Queue, job: Job, report: Report, run_ms: int) -> int:
-    """Return the delay after a failure, or 0 for the policy's backoff if there is one."""
+    """Return the delay after a failure. 0 selects the policy's backoff, if any."""
     if (job.tube.policy or NO_POLICY).backoff_ms:
         return 0 if report.unless_backoff else report.delay_ms
     if report.delay_ms:

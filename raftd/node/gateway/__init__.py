@@ -5,6 +5,7 @@ which are identified by node, incarnation and sequence number. The state machine
 next batch in the sequence, so resending a batch is always safe (I15).
 
 Read `batches.py` first. `ordered_channel.py` serves connections that expect replies in order, and
-`session_channel.py` serves connections that are attached to a client session. `job_waits.py`
-answers the clients that wait for the end of a job.
+`session_channel.py` serves connections that are attached to a client session. `deliveries.py`
+records which jobs a connection has sent. `job_waits.py` answers the clients that wait for the end
+of a job.
 """

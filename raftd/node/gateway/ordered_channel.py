@@ -20,6 +20,7 @@ from raftd.jobs.step_budget import (
     SCANNED_STEPS,
 )
 from raftd.limits import MAX_WATCHED_TUBES
+from raftd.node.gateway.deliveries import Deliveries
 from raftd.schema import operations
 from raftd.schema.commands import (
     CloseSession,
@@ -37,7 +38,7 @@ from raftd.schema.commands import (
     Watch,
     encode_payload,
 )
-from raftd.schema.replies import NotFound, OutOfMemory, Reply, Reserved, TimedOut, Watching
+from raftd.schema.replies import Jobs, NotFound, OutOfMemory, Reply, Reserved, TimedOut, Watching
 from raftd.schema.users import Login
 
 #: Called with a reply or the result of a read, and the log index it belongs to.
@@ -170,6 +171,7 @@ class CommandQueue(ABC):
         self.login: Login | None = None
         #: Upper bound on the number of watched tubes.
         self.watched = 1
+        self.deliveries = Deliveries()
         self._gateway = gateway
         #: Total size of the commands awaiting a reply.
         self.pending_bytes = 0
@@ -341,7 +343,7 @@ class OrderedChannel(CommandQueue):
     @property
     def close_command(self) -> CloseSession:
         """The command that closes the session and releases its jobs."""
-        return CloseSession(self.number)
+        return CloseSession(self.number, self.deliveries.token)
 
     def has_lost_replies(self, unapplied: int, is_waiting: bool) -> bool:
         """Return whether any command except a waiting reserve has lost its reply."""
@@ -421,7 +423,12 @@ class OrderedChannel(CommandQueue):
 
     def reply_received(self, reply: Reply, index: int) -> None:
         """Process the reply to the oldest pending command."""
-        done, size, _ = self._awaiting_reply.popleft()
+        done, size, reserve = self._awaiting_reply.popleft()
+        if reserve is not None:
+            if type(reply) is Reserved:
+                self.deliveries.add(reply.token)
+            elif type(reply) is Jobs and reply.jobs:
+                self.deliveries.add(reply.jobs[-1].token)
         self._count_bytes(-size)
         self._is_blocked = self._is_blocked and bool(self._awaiting_reply)
         if type(reply) is Watching and not self._awaiting_reply:

@@ -100,7 +100,7 @@ class SessionChannel(CommandQueue):
     @property
     def close_command(self) -> Detach:
         """The command that detaches the connection and keeps the session."""
-        return Detach(self.number)
+        return Detach(self.number, self.deliveries.token)
 
     def reply_received(self, reply: r.Reply, index: int) -> None:
         """Process a reply to `attach` or to a request.
@@ -111,7 +111,12 @@ class SessionChannel(CommandQueue):
             self._count_bytes(-self._sizes.pop(reply.id, 0))
             if self._reserves:
                 self._reserves.pop(reply.id, None)
-            self._on_reply(reply.id, reply.reply, index)
+            content = reply.reply
+            if type(content) is r.Pushed:
+                self.deliveries.add(content.job.token)
+            elif type(content) is r.Jobs and content.jobs:
+                self.deliveries.add(content.jobs[-1].token)
+            self._on_reply(reply.id, content, index)
         elif isinstance(reply, r.Attached | r.TakenOver | r.NotAuthorized):
             self._on_reply(0, reply, index)
 

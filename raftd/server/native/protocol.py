@@ -359,7 +359,7 @@ class ClientProtocol(HelloProtocol):
             if not await is_valid:
                 raise AdminRefused(AdminOutcome.NOT_AUTHORIZED, LOGIN_FAILED)
         self._client = self.node.open_client_session(self.abort, self._session_replied)
-        self._client.login = login
+        self._client.login, self._client.deliveries = login, self.session.deliveries
         self._client.attach(hello.session_token, self._name or self.host or "")
         self.node.wake()
 

@@ -102,6 +102,7 @@ class Exchange:
         self._replies: list[Any] = []
         self.session = pool.take(call.login, self._lost) if pool else node.open_session(self._lost)
         self.session.login = call.login
+        self.session.deliveries.is_open = False  # a handler that has sent its jobs calls `leave`
         self._is_login_submitted = call.login is None
         call.on_disconnect = self.cancel
 
