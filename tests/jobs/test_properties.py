@@ -111,7 +111,7 @@ commands = st.one_of(
     st.builds(c.Kick, sessions, st.integers(-1, 3)),
     st.builds(c.KickJob, sessions, ids),
     st.builds(c.PauseTube, sessions, tubes, st.sampled_from([0, 1_000, 2_000])),
-    st.builds(c.CloseSession, sessions),
+    st.builds(c.CloseSession, sessions, st.none() | tokens),
     st.builds(c.Leave, sessions),
     st.builds(c.ReleaseSessions, st.just(0)),
     st.builds(c.Declare, sessions, tubes),
@@ -124,7 +124,7 @@ commands = st.one_of(
     st.builds(c.PutBack, sessions, ids, tubes, pris, ttrs, st.just(b"back"), delays, delays),
     st.builds(c.Attach, connections, st.sampled_from([b"one", b"two"])),
     st.builds(c.Attach, connections, st.sampled_from([b"one", b"two"])),
-    st.builds(c.Detach, connections),
+    st.builds(c.Detach, connections, st.none() | tokens),
     *[
         st.builds(
             c.SessionRequest,

@@ -111,7 +111,7 @@ def test_a_failure_is_stored_with_its_worker_and_traceback(failure):
 
 
 def test_the_history_has_the_latest_failures_of_every_kind():
-    queue = Tracked()
+    queue = Tracked(mail=Policy(backoff_ms=(0,)))
     id = queue.add("reserved")
     for number in range(MAX_FAILED_ATTEMPTS):
         queue.fail(id, f"error {number}")
@@ -173,6 +173,7 @@ def test_a_snapshot_does_not_change_the_worker_in_later_failures(level):
 def test_nothing_is_tracked_below_level_8():
     queue = Tracked()
     queue.machine.level = VERSION_0_3_LEVEL - 1
+    queue.do(c.Attach(11, b"worker", "alpha"))  # discards the session's state of higher levels
     queue.request(o.Delete([(queue.add("reserved"), 0)]))
     queue.request(o.Bury([(queue.add("reserved"), 0)], None, "failed", "line 1"))
     queue.request(o.Touch([(queue.add("reserved"), 0)]))

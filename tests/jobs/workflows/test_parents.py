@@ -54,7 +54,7 @@ def fail_twice(queue):
 @pytest.mark.parametrize(
     ("policy", "end", "outcome"),
     [
-        (Policy(3), lambda queue: (fail_twice(queue), queue.drain()), "done"),
+        (Policy(3, backoff_ms=(0,)), lambda queue: (fail_twice(queue), queue.drain()), "done"),
         (Policy(2), fail_twice, "dead"),
         (Policy(2, dead_letter="dead"), fail_twice, "dead"),
         (None, lambda queue: queue.cancel(2), "cancelled"),

@@ -17,6 +17,7 @@ from raftd.lab.sim.checks.access import check_access
 from raftd.lab.sim.checks.bodies import check_copies_kept, encode_reply, watch_moves
 from raftd.lab.sim.checks.compare import Description, describe_machine, describe_model, difference
 from raftd.lab.sim.checks.comparison import check_directory_kept
+from raftd.lab.sim.checks.failures import watch_failures
 from raftd.lab.sim.checks.limits import check_memory
 from raftd.lab.sim.checks.logs import init_from_snapshot
 from raftd.lab.sim.checks.records import (
@@ -60,6 +61,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
     apply: Callable[[int, int, bytes], Effects] = machine.apply
     record = run.processes[process]
     watch_moves(run, machine)
+    watch_failures(machine)
 
     def checked(index: int, time_ms: int, data: bytes) -> Effects:
         check_step(run, process)

@@ -14,7 +14,16 @@ from typing import Any
 
 import msgspec
 
-from raftd.lab.sim.model import capacity, dependencies, groups, policies, puts, schedules, tracking
+from raftd.lab.sim.model import (
+    capacity,
+    dependencies,
+    failures,
+    groups,
+    policies,
+    puts,
+    schedules,
+    tracking,
+)
 from raftd.lab.sim.model import required_rights as rights
 from raftd.lab.sim.model import sessions as clients
 from raftd.lab.sim.model import tube_expiry as leases
@@ -516,11 +525,7 @@ class Model:
         elif kind == _TTR_END:
             self.jobs[subject]["timeouts"] += 1
             self.timeouts += 1
-            if clients.job_timed_out(self, self.jobs[subject]):
-                tracking.record_failure(self, self.jobs[subject], "the time to run expired")
-                policies.job_failed(self, self.jobs[subject], 0)
-            else:
-                self._release_uncounted(self.jobs[subject])
+            clients.job_timed_out(self, self.jobs[subject], "the time to run expired")
         elif kind == _TIME_LIMIT_END:
             clients.time_limit_expired(self, self.jobs[subject])
         elif kind == _REQUEST_TIMEOUT:
@@ -660,20 +665,16 @@ class Model:
                 self.spend(self.cost["requeue"])
                 held, token = session["held"].pop(0)
                 if held in self.in_state("reserved") and held["token"] == token:
-                    if session.get("releases", False) or token in self.prefetched:
-                        self._release_uncounted(held)
+                    if session.get("releases", False):
+                        held["releases"] += 1
+                        policies.requeue(self, held, 0)
                     else:
-                        worker = session.get("name", "")
-                        tracking.record_failure(self, held, "the worker disconnected", "", worker)
-                        policies.job_failed(self, held, 0)
+                        error = "the worker disconnected"
+                        failures.interrupt(self, held, session, error, token in self.prefetched)
             else:
                 self.spend(self.cost["session_close"])
                 self.closing.pop(0)
         leases.update(self)
-
-    def _release_uncounted(self, job: dict[str, Any]) -> None:
-        job["releases"] += 1
-        policies.requeue(self, job, 0)
 
     def _detach(self, session: dict[str, Any]) -> None:
         if session["wait"]:
@@ -697,6 +698,7 @@ class Model:
                 if tag == LEAVE:
                     for job in self.reserved_by(key):
                         job["holder"] = None
+                session["delivered"] = args[0] if args else None
                 self.close(session)
                 if self.cost is _LEGACY_COSTS:
                     self._detach(session)
@@ -715,7 +717,7 @@ class Model:
         if tag == DETACH:
             client = clients.attached(self, node, number)
             if client is not None:
-                clients.detach(self, client)
+                clients.detach(self, client, *args)
             self._close_sessions()
             return
         self.steps += self.cost["command"] * (len(args[-1]) if tag == PUT_RUN else 1)

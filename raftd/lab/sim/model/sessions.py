@@ -9,6 +9,7 @@ A session is a dict:
 | `epoch` | number of times a connection has attached |
 | `connection` | node and session number of the attached connection, or None |
 | `until` | expiry time while disconnected |
+| `delivered` | see `failures.py` |
 | `last` | id of the last request |
 | `answers` | unconfirmed replies by request id |
 | `unconfirmed_reserves` | unconfirmed replies to reserves that had to wait |
@@ -20,7 +21,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.lab.sim.model import capacity, dependencies, groups, policies, puts, schedules, tracking
+from raftd.lab.sim.model import (
+    capacity,
+    dependencies,
+    failures,
+    groups,
+    policies,
+    puts,
+    schedules,
+    tracking,
+)
 from raftd.lab.sim.model import required_rights as rights
 from raftd.lab.sim.model import users as access
 
@@ -40,7 +50,6 @@ _MAX_SUBSCRIPTIONS = 16
 _MAX_CREDIT = 1_000
 _MAX_TUBES = 256
 _MAX_BYTES = 1 << 20
-_MAX_ERROR = 1_024
 _ATTEMPTS_LEVEL = _BACKOFF_LEVEL = 7
 #: Feature level from which a stored reply is repeated even if the user has lost the right.
 _REPEAT_LEVEL = 8
@@ -74,6 +83,7 @@ def attach(
             "token": token,
             "epoch": 0,
             "last": 0,
+            "delivered": None,
             "answers": {},
             "unconfirmed_reserves": {},
             "waits": [],
@@ -81,11 +91,14 @@ def attach(
         }
         model.clients[model.last_client] = session
     elif session["connection"] is not None:
+        session["delivered"] = None
         _send(model, session, [TAKEN_OVER], ["attach"])
         _suspend(model, session)
     elif session["number"] in model.detaching:
         model.detaching.remove(session["number"])
         _suspend(model, session)
+    if session["delivered"] is None and model.level >= failures.LEVEL:
+        session["delivered"] = model.last_token
     session |= {"name": name, "login": login, "owner": owner}
     session |= {"connection": (node, number), "until": None, "epoch": session["epoch"] + 1}
     _send(
@@ -100,7 +113,9 @@ def attached(model: Model, node: int, number: int) -> Session | None:
     return found[0] if found else None
 
 
-def detach(model: Model, session: Session) -> None:
+def detach(model: Model, session: Session, delivered: int | None = None) -> None:
+    tokens: list[Any] = [session["delivered"], delivered]
+    session["delivered"] = None if None in tokens else max(tokens)
     session["connection"] = None
     model.detaching.append(session["number"])
 
@@ -139,6 +154,7 @@ def end(model: Model, session: Session, releases: bool = False) -> None:
         "wait": None,
         "warn": None,
         "held": [],
+        "delivered": session["delivered"],
         "name": session["name"] if model.level >= tracking.LEVEL else "",
     }
     model.close(closed | {"releases": releases})
@@ -274,7 +290,7 @@ def set_aside(model: Model, node: int, number: int, id: int, token: int, request
     job = model.jobs.get(id)
     if job is not None and job["token"] == token and job["state"] != "buried":
         job["buries"] += job["state"] == "reserved"
-        _keep_error(model, job, DAMAGE_ERROR)
+        failures.keep_error(model, job, DAMAGE_ERROR)
         if not tracking.remove_if_cancelled(model, job):
             model.bury(job)
     if (session := attached(model, node, number)) is None:
@@ -415,22 +431,23 @@ def _keep_prefetched(model: Model, wait: Wait) -> None:
     model.prefetched |= set(_prefetched(model, wait))
 
 
-def job_timed_out(model: Model, job: dict[str, Any]) -> bool:
-    """Handle a reservation timeout. Return whether it counts as a failed attempt."""
+def job_timed_out(model: Model, job: Job, error: str, is_time_limit: bool = False) -> None:
+    """End a reservation whose time to run or time limit has expired."""
+    is_prefetched = job["token"] in model.prefetched
     for wait in model.client_waits():
         if job["token"] in _prefetched(model, wait):
-            return False
-        if job["token"] in unfinished(model, wait):
+            is_prefetched = True
+        elif job["token"] in unfinished(model, wait):
             wait["recent_timeouts"] += 1
-    return job["token"] not in model.prefetched
+    node, number = job["holder"] or (None, None)
+    holder = model.clients.get(number) if node == 0 else model.sessions.get(job["holder"])
+    failures.interrupt(model, job, holder or {}, error, is_prefetched, is_time_limit)
 
 
 def time_limit_expired(model: Model, job: Job) -> None:
     error = f"the time limit of {(job['fails_at'] - job['started']) / 1000:g} s was exceeded"
     tracking.notify_worker(model, job, "time_limit")
-    job_timed_out(model, job)
-    _keep_failure(model, job, error)
-    policies.job_failed(model, job, 0)
+    job_timed_out(model, job, error, is_time_limit=True)
 
 
 def can_receive_jobs(wait: Wait) -> bool:
@@ -637,6 +654,8 @@ def _fail(
     job["delay"] = 0 if unless_backoff and has_backoff else delay_ms
     if default_backoff and not has_backoff and not delay_ms and model.level >= _BACKOFF_LEVEL:
         job["delay"] = policies.delay(_DEFAULT_BACKOFF, job["id"], policies.attempts(job) + 1)
+    if not delay_ms:
+        job["delay"] = failures.find_default_delay(model, job) or job["delay"]
     _keep_failure(model, job, error, traceback)
     policies.job_failed(model, job, job["delay"])
 
@@ -658,14 +677,7 @@ def _cancel_job(model: Model, key: tuple[int, int], id: int) -> Any:
 
 def _keep_failure(model: Model, job: Job, error: str, traceback: str = "") -> None:
     tracking.record_failure(model, job, error, traceback)
-    _keep_error(model, job, error)
-
-
-def _keep_error(model: Model, job: Job, error: str) -> None:
-    if error:
-        model.errors[job["id"]] = error[:_MAX_ERROR]
-        if model.is_memory_low and capacity.count_error_bytes(model.errors) > model.max_error_bytes:
-            del model.errors[job["id"]]
+    failures.keep_error(model, job, error)
 
 
 def _declare(model: Model, session: Session, id: int, tube: str, temporary: bool = False) -> Any:

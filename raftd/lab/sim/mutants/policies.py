@@ -27,7 +27,6 @@ from raftd.lab.sim.mutants.registry import mutant
 from raftd.schema import commands as c
 from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL
 from raftd.schema.operations import Replay
-from raftd.schema.policy import Policy
 
 
 @mutant("maximum number of attempts ignored", retries, "job_failed")
@@ -62,16 +61,6 @@ def _attempts_not_reset_by_a_kick(original: Any) -> Any:
 @mutant("backoff of the next attempt used", retries, "backoff_ms", seed=8)
 def _backoff_of_the_next_attempt_used(original: Any) -> Any:
     return lambda policy, job, attempts: original(policy, job, attempts + 1)
-
-
-@mutant(
-    "default backoff does not grow",
-    retries,
-    "DEFAULT_BACKOFF",
-    focus=Focus({"session put": 10, "session reserve": 250, "session finish": 250}),
-)
-def _default_backoff_does_not_grow(original: Any) -> Any:
-    return Policy(backoff_ms=original.backoff_ms)
 
 
 @mutant("rejected job retried", retries, "last_attempt_failed")

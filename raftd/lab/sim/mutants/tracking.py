@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from raftd.jobs import placement
 from raftd.jobs.capacity import framework_results
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.handlers import operation_table
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.job_events import JobEventKind
-from raftd.jobs.model.session import Wait
-from raftd.jobs.policies import records, removal
+from raftd.jobs.model.session import AnySession, Wait
+from raftd.jobs.policies import failures, records, removal, retries
+from raftd.jobs.policies.failures import Cause
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts, search
 from raftd.jobs.tracking.departures import Departure
@@ -119,3 +122,54 @@ def _evicted_value_is_still_awaited(original: Any) -> Any:
 @mutant("search is case-sensitive", search, "body_contains")
 def _search_is_case_sensitive(original: Any) -> Any:
     return lambda body, text: text.encode() in body
+
+
+# -- failed attempts (I62) -----------------------------------------------------------------------
+
+#: A few jobs that fail again and again.
+_REPEATED_FAILURES = Focus({"session put": 10, "session reserve": 250, "session finish": 250})
+#: Clients of the line protocol that reserve a few jobs and disconnect.
+_LOST_WORKERS = Focus({"client put": 10, "client reserve": 250, "client disconnect": 150})
+
+
+@mutant("failing job retried at once", failures, "_choose_delay_ms", focus=_REPEATED_FAILURES)
+def _failing_job_retried_at_once(original: Any) -> Any:
+    return lambda queue, job, report, run_ms: (
+        original(queue, job, report, run_ms) if report.default_backoff else report.delay_ms
+    )
+
+
+@mutant("default backoff does not grow", retries, "to_default_backoff", focus=_REPEATED_FAILURES)
+def _default_backoff_does_not_grow(original: Any) -> Any:
+    return lambda run_ms: replace(original(run_ms), backoff_factor=0)
+
+
+@mutant("backoff ignores the duration of the attempt", attempts, "find_run_ms")
+def _backoff_ignores_the_duration_of_the_attempt(original: Any) -> Any:
+    return lambda queue, job: 0
+
+
+@mutant("lost worker not counted as a failure", failures, "_is_failure")
+def _lost_worker_not_counted_as_a_failure(original: Any) -> Any:
+    return lambda queue, job, holder, cause: (
+        cause is not Cause.DISCONNECTED and original(queue, job, holder, cause)
+    )
+
+
+@mutant("undelivered job counted as failed", AnySession, "is_undelivered", focus=_LOST_WORKERS)
+def _undelivered_job_counted_as_failed(original: Any) -> Any:
+    return lambda session, job: False
+
+
+@mutant("error of a lost worker not stored", failures, "end_attempt")
+def _error_of_a_lost_worker_not_stored(original: Any) -> Any:
+    def end_attempt(queue: Any, job: Any, holder: Any, cause: Cause, report: Any) -> None:
+        report = report._replace(error="") if cause is Cause.DISCONNECTED else report
+        original(queue, job, holder, cause, report)
+
+    return end_attempt
+
+
+@mutant("backoff for beanstalkd clients", AnySession, "is_connection", focus=_LOST_WORKERS)
+def _backoff_for_beanstalkd_clients(original: Any) -> Any:
+    return False

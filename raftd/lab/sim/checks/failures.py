@@ -1,0 +1,57 @@
+"""Check the rule for failed attempts (I62) against the job events, independently of the model."""
+
+from __future__ import annotations
+
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.model.job import Job, JobState, SessionKey
+from raftd.jobs.model.job_events import JobEventKind, RunSessions
+from raftd.jobs.model.session import NO_NODE
+from raftd.lab.sim.checks.records import require
+from raftd.schema.levels import FAILURES_LEVEL
+
+#: The numbers of failures that each end of an attempt can add.
+_ADDED_FAILURES = {
+    JobEventKind.RELEASED: (0,),
+    JobEventKind.FAILED: (1,),
+    JobEventKind.REQUEUED: (1,),
+    JobEventKind.TIMED_OUT: (0, 1),  # the job may not have started
+}
+
+
+def watch_failures(machine: StateMachine) -> None:
+    """Check how each attempt is counted, and that a job waits after a repeated failure."""
+    on_job_event = machine.on_job_event
+    earlier_failures: dict[int, int] = {}  # of the reserved jobs, by id
+    #: Jobs that are ready after a repeated failure. They must die or be removed, not run again.
+    undelayed: set[int] = set()
+
+    def checked(
+        kind: JobEventKind, job: Job, session: SessionKey | None, run: RunSessions = ()
+    ) -> None:
+        if kind is JobEventKind.RESERVED:
+            require(job.id not in undelayed, "I62", f"job {job.id} keeps failing without a delay")
+            earlier_failures[job.id] = machine.attempts(job)
+        elif kind in _ADDED_FAILURES and job.id in earlier_failures:
+            added = machine.attempts(job) - earlier_failures.pop(job.id)
+            text = f"{added} failures were counted for the event {kind.name} of job {job.id}"
+            require(added in _ADDED_FAILURES[kind], "I62", text)
+            if added and machine.level >= FAILURES_LEVEL:
+                has_error = session is not None or job.id in machine.clients.errors
+                require(has_error or machine.is_memory_low, "I62", f"job {job.id} has no error")
+                if job.state is JobState.READY and _must_wait(machine, job, kind):
+                    undelayed.add(job.id)
+        else:
+            undelayed.discard(job.id)
+        on_job_event(kind, job, session, run)
+
+    machine.on_job_event = checked
+
+
+def _must_wait(machine: StateMachine, job: Job, kind: JobEventKind) -> bool:
+    """Return whether the default backoff applies to a job that has just failed."""
+    policy = job.tube.policy
+    if machine.attempts(job) < 2:
+        return False
+    if policy is not None:
+        return not policy.backoff_ms
+    return kind is JobEventKind.FAILED or job.activity.holder[0] == NO_NODE

@@ -1,0 +1,68 @@
+"""Reference model of the rule for failed attempts (I62).
+
+A session's `delivered` is the highest token that its closed connections can have delivered, or None
+if that is unknown.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.lab.sim.model import capacity, policies, tracking
+
+LEVEL = 10
+_MAX_ERROR = 1_024
+_FIRST_DELAY_MS = 100
+_LONGEST_DELAY_MS = 3_600_000
+
+Model = Any  # avoids a circular import
+Job = dict[str, Any]
+Session = dict[str, Any]
+
+
+def keep_error(model: Model, job: Job, error: str) -> None:
+    if error:
+        model.errors[job["id"]] = error[:_MAX_ERROR]
+        if model.is_memory_low and capacity.count_error_bytes(model.errors) > model.max_error_bytes:
+            del model.errors[job["id"]]
+
+
+def find_default_delay(model: Model, job: Job) -> int:
+    """Return the default backoff of a reserved job that fails again, or else 0."""
+    count = policies.attempts(job) + 1
+    if model.level < LEVEL or count == 1 or policies.policy_field(model, job, "backoff"):
+        return 0
+    run_ms = min(model.now_ms, job["deadline"], job["fails_at"] or model.now_ms) - job["started"]
+    backoff = {
+        "backoff": [max(run_ms, _FIRST_DELAY_MS)],
+        "factor": 2_000,
+        "longest": max(2 * run_ms, _LONGEST_DELAY_MS),
+    }
+    return policies.delay(backoff, job["id"], count)
+
+
+def interrupt(
+    model: Model,
+    job: Job,
+    holder: Session,
+    error: str,
+    is_prefetched: bool,
+    is_time_limit: bool = False,
+) -> None:
+    """End an attempt whose worker is lost or too slow. `holder` is empty for a token alone."""
+    is_connection = bool(holder) and holder["key"][0] != 0
+    is_beanstalkd = is_connection and job["tube"] not in model.policies and not is_time_limit
+    has_started = is_time_limit or not is_prefetched or (model.level >= LEVEL and job["fails_at"])
+    delivered = None if holder.get("connection") else holder.get("delivered")
+    if not has_started or (delivered is not None and job["token"] > delivered):
+        is_hidden = is_beanstalkd and not model.is_memory_low
+        job["ignored_attempts" if is_hidden else "releases"] += 1
+        job["has record"] |= is_hidden
+        policies.requeue(model, job, 0)
+        return
+    tracking.record_failure(model, job, error, "", holder.get("name", ""))
+    if is_time_limit or model.level >= LEVEL:
+        keep_error(model, job, error)
+    delay_ms = 0 if is_beanstalkd else find_default_delay(model, job)
+    job["delay"] = delay_ms or job["delay"]
+    policies.job_failed(model, job, delay_ms)
