@@ -252,7 +252,7 @@ class Fail(_Operation, frozen=True, tag=8):
     With `unless_backoff` (since feature level 4), the policy's backoff overrides `delay_ms`.
     If neither `delay_ms` nor the policy specifies a delay, the default backoff applies: with
     `default_backoff` (since feature level 7) after each failure, and otherwise (since feature level
-    10) from the second failure on.
+    10) from the second failure on. To request a delay of 0, set only `unless_backoff`.
     """
 
     jobs: list[JobAndToken]

@@ -858,7 +858,7 @@ def test_failing_job_does_not_spin(cluster, tube):
             with suppress(ValueError), job:
                 raise ValueError
         assert time.monotonic() - started_s > 0.2
-        job.fail(delay=0)
+        job.fail(delay=0, unless_backoff=True)
         assert queue.peek(job.id).state == "ready"
 
 

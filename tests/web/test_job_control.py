@@ -290,6 +290,14 @@ def test_pause_without_an_end_lasts_until_the_tube_is_resumed(listener):
     assert len(listener.reserve()) == 1
 
 
+def test_a_delay_of_0_applies_to_repeated_failures(listener):
+    listener.request("POST", PUT, {"body": "x"})
+    for _ in range(3):
+        (job,) = listener.reserve()
+        post(listener, job, "fail", delay_s=0)
+        assert show(listener)["state"] == "ready"
+
+
 # -- texts that workers report ------------------------------------------------------------------
 
 INVALID_TEXTS = [

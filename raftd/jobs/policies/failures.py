@@ -117,7 +117,7 @@ def _choose_delay_ms(queue: Queue, job: Job, report: Report, run_ms: int) -> int
     """Return the delay after a failure. 0 selects the policy's backoff, if any."""
     if (job.tube.policy or NO_POLICY).backoff_ms:
         return 0 if report.unless_backoff else report.delay_ms
-    if report.delay_ms:
+    if report.delay_ms or (report.unless_backoff and not report.default_backoff):
         return report.delay_ms
     count = records.failed_attempts(queue, job)
     if queue.level >= FAILURES_LEVEL and count > 1:

@@ -102,9 +102,8 @@ class Bury(Failure):
 
 
 class Retry(Failure):
-    """A failed attempt. Without `delay_s`, the tube's backoff or the default backoff applies. With
-    0, the default backoff applies from the second failure on. With `unless_backoff`, the tube's
-    backoff overrides `delay_s`."""
+    """A failed attempt. Without `delay_s`, the tube's backoff or the default backoff applies.
+    With `unless_backoff`, the tube's backoff overrides `delay_s`."""
 
     delay_s: s.Delay | None = None
     unless_backoff: bool = False
@@ -337,7 +336,7 @@ class JobApi(QueueApi):
             _held(request),
             delay_ms=s.ms(retry.delay_s or 0),
             error=retry.error,
-            unless_backoff=retry.unless_backoff,
+            unless_backoff=retry.unless_backoff or retry.delay_s == 0,
             default_backoff=retry.delay_s is None,
             traceback=retry.traceback,
         )

@@ -94,6 +94,13 @@ def test_an_explicit_delay_replaces_the_default():
     assert delays_ms == [7, 7, 7]
 
 
+def test_a_worker_can_request_a_delay_of_0():
+    def fail(queue, id):
+        queue.request(o.Fail([(id, 0)], 0, "it broke", unless_backoff=True))
+
+    assert collect_delays_ms(Tracked(), fail, 3) == [0, 0, 0]
+
+
 def test_the_default_backoff_ends_at_one_hour():
     delays_ms = collect_delays_ms(Tracked(), report_error, 20)
     assert delays_ms[1:3] == pytest.approx([200, 400], rel=0.1)

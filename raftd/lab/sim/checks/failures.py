@@ -38,7 +38,9 @@ def watch_failures(machine: StateMachine) -> None:
             if added and machine.level >= FAILURES_LEVEL:
                 has_error = session is not None or job.id in machine.clients.errors
                 require(has_error or machine.is_memory_low, "I62", f"job {job.id} has no error")
-                if job.state is JobState.READY and _must_wait(machine, job, kind):
+                if job.state is JobState.READY and _must_wait(
+                    machine, job, kind, session is not None
+                ):
                     undelayed.add(job.id)
         else:
             undelayed.discard(job.id)
@@ -47,10 +49,11 @@ def watch_failures(machine: StateMachine) -> None:
     machine.on_job_event = checked
 
 
-def _must_wait(machine: StateMachine, job: Job, kind: JobEventKind) -> bool:
+def _must_wait(machine: StateMachine, job: Job, kind: JobEventKind, is_reported: bool) -> bool:
     """Return whether the default backoff applies to a job that has just failed."""
     policy = job.tube.policy
-    if machine.attempts(job) < 2:
+    # A worker that reports an error can request a delay of 0.
+    if machine.attempts(job) < 2 or is_reported:
         return False
     if policy is not None:
         return not policy.backoff_ms

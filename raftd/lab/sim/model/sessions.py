@@ -654,7 +654,7 @@ def _fail(
     job["delay"] = 0 if unless_backoff and has_backoff else delay_ms
     if default_backoff and not has_backoff and not delay_ms and model.level >= _BACKOFF_LEVEL:
         job["delay"] = policies.delay(_DEFAULT_BACKOFF, job["id"], policies.attempts(job) + 1)
-    if not delay_ms:
+    if not delay_ms and (default_backoff or not unless_backoff):
         job["delay"] = failures.find_default_delay(model, job) or job["delay"]
     _keep_failure(model, job, error, traceback)
     policies.job_failed(model, job, job["delay"])

@@ -132,10 +132,10 @@ _REPEATED_FAILURES = Focus({"session put": 10, "session reserve": 250, "session 
 _LOST_WORKERS = Focus({"client put": 10, "client reserve": 250, "client disconnect": 150})
 
 
-@mutant("failing job retried at once", failures, "_choose_delay_ms", focus=_REPEATED_FAILURES)
+@mutant("failing job retried at once", failures, "_choose_delay_ms")
 def _failing_job_retried_at_once(original: Any) -> Any:
     return lambda queue, job, report, run_ms: (
-        original(queue, job, report, run_ms) if report.default_backoff else report.delay_ms
+        original(queue, job, report, run_ms) if report.sender else 0
     )
 
 
