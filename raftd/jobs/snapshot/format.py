@@ -34,7 +34,7 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 66 are used; the next is 67. `dump` yields a piece after the pieces it refers to, and
+    Tags up to 71 are used; the next is 72. `dump` yields a piece after the pieces it refers to, and
     `EndPiece` last.
     """
 
@@ -567,6 +567,14 @@ class TubeBasesPiece(Piece, frozen=True, tag=57):
     rows: list[tuple[str, tuple[int, int]]]
 
 
+class DeliveredPiece(Piece, frozen=True, tag=71):
+    """The `delivered_token` of the preceding session, if it is known."""
+
+    since = 10
+
+    token: int
+
+
 class DeparturesPiece(Piece, frozen=True, tag=60):
     """The number of jobs that have left the queue: (departure, count), without counts of 0."""
 
@@ -607,6 +615,7 @@ SessionStatePiece = (
     | ClosedPiece
     | ReleasesPiece
     | WorkerPiece
+    | DeliveredPiece
     | WaitersPiece
     | AllWaitersPiece
     | WaitingPiece
