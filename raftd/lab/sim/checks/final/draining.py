@@ -173,7 +173,7 @@ def _check_large_chord(application: _Application) -> None:
 
 def _check_idle(application: _Application) -> None:
     """Check that the entries that the state asks for remove all results and keys in time."""
-    machine = load(dump(application.machine))
+    machine = load(dump(application.machine), application.machine.level)
     machine.close_all_sessions()
 
     def describe() -> tuple[int, ...]:
