@@ -18,7 +18,7 @@ from raftd.client.calls import arguments
 from raftd.client.calls.puts import mark_puts
 from raftd.client.calls.tracing import ProcessSpan
 from raftd.client.calls.workflows import FAILED_STEP
-from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, Refused, describe_error
+from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, Refused, ResultGone, describe_error
 from raftd.client.retry import Retry as Backoff
 from raftd.client.verdicts import Bury, DeadLetter, Retry, Snooze, limit_delay_s
 from raftd.common.reporting import printable
@@ -373,4 +373,6 @@ def _determine_outcome(error: BaseException | None, retry_delay_s: float) -> Att
             return AttemptOutcome("dead-lettered", reason)
         case Bury(error=reason):
             return AttemptOutcome("buried", reason)
+        case ResultGone():  # no later attempt would find the result
+            return AttemptOutcome("buried", error)
     return AttemptOutcome("failed", error, retry_delay_s, unless_backoff=True)

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from raftd.client import Client
+from raftd.client import Client, ResultGone
 from raftd.testing import run_async_jobs, run_jobs
 from raftd.testing.local_cluster import wait_for
 from raftd.work import Bury, Snooze
@@ -47,6 +47,16 @@ def test_each_ready_job_runs_once_per_call(handler, node, queue):
     with pytest.raises(ZeroDivisionError):
         run_jobs(node.url, "mail", handler)
     assert queue.peek(failed).dead_reason == "attempts"
+
+
+def test_job_is_buried_if_a_result_that_it_needs_is_gone(node, queue):
+    def join(job):
+        raise ResultGone("the results of the children are gone")
+
+    id = queue.put("mail", "a")
+    (run,) = run_jobs(node.url, "mail", join, raise_errors=False)
+    assert (run.outcome, queue.peek(id).state) == ("buried", "buried")
+    assert "the results of the children are gone" in queue.peek(id).error
 
 
 def test_outcome_of_a_job_that_its_handler_has_finished(node, queue):
