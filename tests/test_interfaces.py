@@ -58,7 +58,10 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "is_buried": (Absent("only `raftd import` puts buried jobs"), _AUTOMATIC),
         "may_overfill": (Absent("only the brokers of the frameworks overfill a tube"),) * 2,
         "is_retry": (Absent("only the frameworks retry a task as a new job"),) * 2,
+        "notices": (_FRAMEWORKS, _FRAMEWORKS),
     },
+    o.Notices: dict.fromkeys(o.Notices.__struct_fields__, (_FRAMEWORKS, _FRAMEWORKS)),
+    o.SetValue: dict.fromkeys(o.SetValue.__struct_fields__, (_FRAMEWORKS, _FRAMEWORKS)),
     o.NewJob: {
         "pri": ("put:priority", "put:priority"),
         "delay_ms": ("put:delay_s", "put:delay"),

@@ -16,6 +16,7 @@ import msgspec
 
 from raftd.jobs import placement, reservations
 from raftd.jobs.capacity import (
+    framework_results,
     kept_data_eviction,
     memory_and_disk_limits,
     memory_estimate,
@@ -103,6 +104,8 @@ class StateMachine(Queue):
             fire_timers(self)
         if self.workflows.unblocked:
             reservations.dispatch_unblocked(self)
+        if self.tracking.notices.due:
+            framework_results.store_notices(self)
         if self.level >= BUDGETS_LEVEL:
             kept_data_eviction.end_entry(self, kept_bytes, large_bytes)
         elif self.level >= ADMISSION_LEVEL:

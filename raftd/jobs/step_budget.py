@@ -97,6 +97,8 @@ class Costs(msgspec.Struct, frozen=True):
         match operation:
             case o.DeleteAndPut(puts=puts):
                 return self.command + sum(self.command + len(put.jobs) * self.job for put in puts)
+            case o.SetValue():
+                return self.job
             case c.PutMany(jobs=items):
                 return len(items) * self.job
             case o.SetPolicies(changes=changes) | c.SetPolicies(changes=changes):

@@ -58,6 +58,24 @@ class Unique(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     max_delay_ms: Annotated[int, Since(8)] = 0
 
 
+class Notices(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The values in the result tube `tube` that receive a job's id if the job stops unfinished.
+
+    The put of the job removes the values under `keys`, which belong to an earlier job of the same
+    task. It keeps those under `shared_keys`, which other jobs name too. The state machine sets
+    `owner` to the user of the put.
+    """
+
+    tube: str
+    keys: tuple[str, ...]
+    shared_keys: tuple[str, ...] = ()
+    owner: str = ""
+
+    @property
+    def all_keys(self) -> tuple[str, ...]:
+        return self.keys + self.shared_keys
+
+
 def total_body_bytes(jobs: list[NewJob]) -> int:
     """Return the total size of the bodies. For a few jobs, a loop is faster than `sum`."""
     total = 0
@@ -96,6 +114,9 @@ class Put(_Operation, frozen=True, tag=1):
     With `may_overfill`, a follow-up also has an allowance beyond the size limits of its tubes.
 
     With `is_retry`, the jobs repeat a failed task, so the put does not start their time to live.
+
+    `notices` are stored if the job is buried, dies or is removed unfinished. They are ignored if
+    the user may not put into their tube.
     """
 
     tube: str
@@ -118,11 +139,31 @@ class Put(_Operation, frozen=True, tag=1):
     is_buried: Annotated[bool, Since(9)] = False
     may_overfill: Annotated[bool, Since(9, is_optional=True)] = False
     is_retry: Annotated[bool, Since(10, is_optional=True)] = False
+    notices: Annotated[Notices | None, Since(10, is_optional=True)] = None
 
     @property
     def tubes(self) -> tuple[str, ...]:
         """All tubes, in the order in which their jobs are numbered."""
         return (self.tube, *self.copy_to) if self.copy_to else (self.tube,)
+
+
+class SetValue(_Operation, frozen=True, tag=30):
+    """Store a value under `key` in a result tube, for `ttl_ms` (0: indefinitely).
+
+    With `if_absent`, an existing value stays. Unless `is_final`, readers expect a later value, so
+    an eviction is not reported to them. The members of the set `set_name` are never final, and are
+    evicted only together.
+    """
+
+    since = 10
+
+    tube: str
+    key: str
+    body: bytes
+    ttl_ms: int = 0
+    if_absent: bool = False
+    is_final: bool = True
+    set_name: str = ""
 
 
 class Reserve(_Operation, frozen=True, tag=2):
@@ -495,7 +536,7 @@ TubeOperation = Kick | Pause | Declare | Undeclare | SetPolicies | Replay | Clea
 
 #: Operations that a connection can submit through `commands.Perform`.
 ConnectionOperation = (
-    Put | DeleteAndPut | Reserve | JobsOperation | TubeOperation | ScheduleOperation
+    Put | DeleteAndPut | SetValue | Reserve | JobsOperation | TubeOperation | ScheduleOperation
 )
 
 #: Client protocol operations.

@@ -123,6 +123,12 @@ class InsertedMany(_Reply, frozen=True, tag=18):
     is_repeat: bool
 
 
+class ValueSet(_Reply, frozen=True, tag=75):
+    """The reply to a `SetValue`. `is_new` indicates whether the key had no value."""
+
+    is_new: bool
+
+
 class KeyReused(_Reply, frozen=True, tag=19):
     """The idempotency key was used for a different request."""
 
@@ -347,6 +353,7 @@ class Replies(_Reply, frozen=True, tag=65):
 
 OperationReply = (
     InsertedMany
+    | ValueSet
     | KeyReused
     | JobTooBig
     | OutOfMemory

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Literal
+
+from raftd.limits import MAX_UNIQUE_KEY_LENGTH
 
 #: The prefix of the tubes whose delayed jobs are the results of tasks.
 RESULT_TUBE_PREFIX = "results;"
@@ -26,6 +29,17 @@ def find_store(tube: str) -> str:
     return ";".join(tube.split(";", 2)[:2])
 
 
+def to_digest(text: str) -> str:
+    """Return a replacement for a name that is too long or has invalid characters."""
+    return blake2b(text.encode(), digest_size=20).hexdigest()
+
+
+def to_unique(key: str, kind: str = "value") -> str:
+    """Return the unique key of the `value`, the `signal` or the `link` for a client's key."""
+    unique = f"{kind} {key}"
+    return unique if len(unique) <= MAX_UNIQUE_KEY_LENGTH else f"{kind}#{to_digest(key)}"
+
+
 def to_mark_key(set_name: str) -> str:
     """Return the key of the value that says that a set has been dropped."""
     return f"dropped {set_name}"
@@ -40,8 +54,8 @@ def find_tube_of_key(key: str) -> str:
 
 
 def describe_dropped_set(results: str, resource: str) -> str:
-    """Return the error for `results` that were dropped for lack of "memory" or "disk" space."""
-    lack = "disk space" if resource == "disk" else "memory"
+    """Return the error for `results` that were dropped for lack of "memory", "disk", or either."""
+    lack = {"memory": "memory", "disk": "disk space"}.get(resource, "memory or disk space")
     return (
         f"{results} are gone: the cluster has dropped them for lack of {lack}; use fewer or "
         f"smaller results, or give the nodes more {lack} (see `raftd docs sizing limits`)"

@@ -28,10 +28,12 @@ from raftd.limits import (
     MAX_JOBS_PER_RESERVE,
     MAX_KEY_LENGTH,
     MAX_KICKED_JOBS,
+    MAX_NOTICES,
     MAX_PROGRESS_LENGTH,
     MAX_REPLAY_JOBS,
     MAX_SCHEDULE_NAME_LENGTH,
     MAX_SEARCH_LENGTH,
+    MAX_SET_NAME_LENGTH,
     MAX_TASK_NAME_LENGTH,
     MAX_TRACEBACK_LENGTH,
     MAX_UNIQUE_KEY_LENGTH,
@@ -40,6 +42,7 @@ from raftd.limits import (
 )
 from raftd.schema import operations, users
 from raftd.schema.policy import PolicyChange
+from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 from raftd.wire.client import FindRequest
 from raftd.wire.policy_document import find_policy_problem
 from raftd.wire.schedule_document import SCHEDULE_NAME, is_schedule_name
@@ -74,6 +77,7 @@ INVALID_TUBE = f"tube: must be {TUBE_NAME}"
 _Part = (
     operations.NewJob
     | operations.Unique
+    | operations.Notices
     | operations.Selection
     | operations.Plan
     | PolicyChange
@@ -104,6 +108,8 @@ def _check_put(put: operations.Put) -> str:
         return "a parent must be a single job"
     if put.is_buried and (put.unique or put.parent or put.open_ms or _has_delay(put)):
         return "a buried job cannot have a delay, a unique key, a parent or children"
+    if put.notices is not None and (len(put.jobs) != 1 or put.copy_to):
+        return "notices: require a single job"
     if not put.copy_to:
         return ""
     if put.unique is not None:
@@ -123,6 +129,8 @@ def _check_successors(name: str, puts: list[operations.Put]) -> str:
     for put in puts:
         if put.key or put.unique or put.copy_to or put.only_existing or put.open_ms:
             return f"{name}: a successor cannot have a key, copies or children"
+        if put.notices is not None:
+            return f"{name}: a successor cannot have notices"
     count = sum(len(put.jobs) for put in puts)
     problems = map(find_problem, puts)
     return _check_count(name, count, MAX_JOBS_PER_PUT) or next(filter(None, problems), "")
@@ -209,6 +217,16 @@ def _check_tube(name: str, tube: str) -> str:
     return "" if is_tube_name(tube) else INVALID_TUBE
 
 
+def _check_result_tube(name: str, tube: str) -> str:
+    if not tube.startswith(RESULT_TUBE_PREFIX):
+        return f"{name}: must start with {RESULT_TUBE_PREFIX}"
+    return _check_tube(name, tube)
+
+
+def _check_notices(name: str, notices: operations.Notices) -> str:
+    return _check_count(name, len(notices.all_keys), MAX_NOTICES) or find_problem(notices)
+
+
 def _check_schedule_name(name: str, schedule: str) -> str:
     if is_schedule_name(schedule):
         return ""
@@ -270,6 +288,12 @@ _CHECKS: dict[str, _Check] = {
     "group": _max_length(MAX_GROUP_LENGTH),
     "puts": _check_successors,
     "reports": _check_reports,
+    "notices": _check_notices,
+    "set_name": _max_length(MAX_SET_NAME_LENGTH),
+    "owner": _max_length(0),
+    **dict.fromkeys(
+        ("keys", "shared_keys"), _unless_empty(_list_of(_check_unique_key, MAX_NOTICES))
+    ),
     "task": _max_length(MAX_TASK_NAME_LENGTH),
     "attempts": _up_to(_U32),
     "fraction": _up_to(1),
@@ -295,6 +319,9 @@ _CHECKS: dict[str, _Check] = {
 #: Checks for fields whose meaning depends on the struct.
 _SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
     (operations.Put, "jobs"): _list_of(_check_new_job, MAX_JOBS_PER_PUT),
+    (operations.SetValue, "tube"): _check_result_tube,
+    (operations.SetValue, "key"): _check_unique_key,
+    (operations.Notices, "tube"): _check_result_tube,
     (operations.DeleteAndPut, "job"): _check_job_id,
     (operations.Reserve, "count"): partial(_check_count, maximum=MAX_JOBS_PER_RESERVE),
     (operations.Kick, "count"): partial(_check_count, maximum=MAX_KICKED_JOBS),

@@ -632,8 +632,9 @@ class Requests(ABC):
 
     def _write(self, pending: _PendingOperation, now_s: float) -> None:
         """Assign an id to an operation and send it. Raises Refused."""
-        if isinstance(pending.operation, operations.Put) and any(
-            len(job.body) > self._max_job_bytes for job in pending.operation.jobs
+        put = pending.fallback or pending.operation
+        if isinstance(put, operations.Put) and any(
+            len(job.body) > self._max_job_bytes for job in put.jobs
         ):
             raise TooLarge(f"a job exceeds the cluster's limit of {self._max_job_bytes:,} bytes")
         result = isinstance(pending.operation, _DELETES) and pending.operation.result

@@ -103,8 +103,10 @@ class PendingWaits:
                 id = new_id()
                 (self._held if has_room else self._polls)[id] = wait
                 slice_s = max(0.0, min(_SLICE_S, wait.until_s - now_s)) if has_room else 0.0
-                job, value = (0, wait.job) if isinstance(wait.job, tuple) else (wait.job, None)
-                yield w.WaitRequest(id, job, ceil(slice_s * 1000), value)
+                if isinstance(wait.job, tuple):
+                    yield w.WaitRequest(id, 0, ceil(slice_s * 1000), wait.job[:2], wait.job[2])
+                else:
+                    yield w.WaitRequest(id, wait.job, ceil(slice_s * 1000))
 
     def reply_received(self, id: int, reply: object, now_s: float) -> bool:
         """Handle a reply. Return False if it does not belong to a wait."""

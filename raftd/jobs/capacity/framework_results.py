@@ -27,7 +27,7 @@ from raftd.jobs.model.job import (
     share_number,
 )
 from raftd.jobs.model.job_events import JobEventKind
-from raftd.jobs.policies import removal
+from raftd.jobs.policies import overflow_and_dead_letters, removal
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.schema.levels import DEPARTURES_LEVEL
@@ -37,6 +37,8 @@ from raftd.schema.tube_purposes import VALUE_DELAY_S, find_store, to_mark_key
 
 #: The lifetime of a value without a time to live. Values therefore sort before unconverted jobs.
 MAX_LIFETIME_MS = VALUE_DELAY_S * 1_000 // 2
+#: The time to live of a notice.
+_NOTICE_MS = 86_400_000
 
 
 def find(queue: Queue, tube: str, key: str, now_ms: int) -> Value | None:
@@ -117,6 +119,12 @@ def _enqueue(queue: Queue, value: Value) -> None:
     queue.values.add(value, expiry)
 
 
+def delete(queue: Queue, tube: str, key: str) -> None:
+    """Remove a value if it exists."""
+    if (value := find(queue, tube, key, queue.now_ms)) is not None:
+        _discard(queue, value, Departure.DELETED)
+
+
 def expire(queue: Queue, value: Job) -> None:
     queue.policies.expired += 1
     _discard(queue, value, Departure.VALUE_EXPIRED)
@@ -147,14 +155,28 @@ def _discard(queue: Queue, value: Job, departure: Departure) -> None:
     queue.drop_if_unused(value.tube)
 
 
+def store_notices(queue: Queue) -> None:
+    """Store the ids of the jobs that have stopped in this entry, in tubes that have room."""
+    due = queue.tracking.notices.due
+    for id, notices in sorted(due.items()):
+        new, keeping = NewJob(0, 0, 0, b"%d" % id), Keeping(notices.owner, "", False)
+        for key in notices.all_keys:
+            if overflow_and_dead_letters.has_room_in_all(queue, {notices.tube: (1, len(new.body))}):
+                store(queue, None, notices.tube, key.encode(), new, _NOTICE_MS, keeping)
+    due.clear()
+
+
 # -- dropped sets -------------------------------------------------------------------------------
 
 
 def store_mark(queue: Queue, dropped: ResultSet, resource: str) -> None:
-    """Store the `resource` that a set has lacked, until its newest member would have expired."""
+    """Store the `resource` that a set has lacked, until its newest member would have expired.
+
+    The mark is final, so that the writers of the set learn of the loss even if it is evicted.
+    """
     (tube, name), newest = dropped.key, cast(Value, queue.jobs[dropped.ids.max() or 0])
     mark = NewJob(newest.pri, 0, newest.ttr_ms, resource.encode())
-    ttl_ms, keeping = max(1, newest.expires_ms - queue.now_ms), Keeping(dropped.owner, "", False)
+    ttl_ms, keeping = max(1, newest.expires_ms - queue.now_ms), Keeping(dropped.owner)
     store(queue, None, tube, to_mark_key(name).encode(), mark, ttl_ms, keeping)
 
 

@@ -1,15 +1,16 @@
 """The meaning of the puts with which released clients store the results of frameworks.
 
-These clients have no operation for a value or a set. This is the only module of the state machine
-that knows a framework.
+These clients have no operation for a value or a set. Their readers wait for the end of a *signal*,
+and their senders store a *link* for each task. This is the only module of the state machine that
+knows a framework.
 """
 
 from __future__ import annotations
 
 import re
 
-from raftd.schema.operations import Put
-from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, VALUE_DELAY_S
+from raftd.schema.operations import NewJob, Put, SetValue, Unique
+from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, VALUE_DELAY_S, to_unique
 
 #: The start of the name under which Celery stores the state of a chord.
 _CHORD = "chord-unlock-"
@@ -22,8 +23,8 @@ def is_value(put: Put) -> bool:
     return put.tube.startswith(RESULT_TUBE_PREFIX) and put.jobs[0].delay_ms >= VALUE_DELAY_S * 1_000
 
 
-def is_chord_tube(tube: str) -> bool:
-    """Return whether `tube` holds the state of a single chord."""
+def is_cleared_routinely(tube: str) -> bool:
+    """Return whether a chord clears `tube` at its end, which would flood the audit log."""
     return tube.startswith(RESULT_TUBE_PREFIX) and _CHORD in tube
 
 
@@ -46,3 +47,27 @@ def find_set_name(tube: str, key: str) -> str:
     """Return the set of a pinned value, or "" if the value is the state of an unfinished task."""
     found = _CHORD_NAME.search(tube) or _CHORD_NAME.search(key)
     return found[0] if found else ""
+
+
+def to_set_value(put: Put, unique: Unique) -> SetValue:
+    """Return the meaning of a put that stores a value."""
+    tube, key, is_final = put.tube, unique.key, not is_pinned(put, unique.key)
+    set_name = "" if is_final else find_set_name(tube, key)
+    if_absent = not unique.replaces
+    return SetValue(tube, key, put.jobs[0].body, put.ttl_ms, if_absent, is_final, set_name)
+
+
+def to_put(value: SetValue) -> Put:
+    """Return the put with which a released client stores a value."""
+    job = NewJob(0, VALUE_DELAY_S * 1_000, 0, value.body)
+    unique = Unique(value.key, replaces=not value.if_absent)
+    return Put(value.tube, [job], unique=unique, ttl_ms=value.ttl_ms)
+
+
+def find_outdated_keys(value: SetValue) -> list[str]:
+    """Return the keys of the signal and, if the value is final, of the link that a value ends."""
+    kinds = ("signal", "link") if value.is_final else ("signal",)
+    prefix, name = value.key[: len("value ")], value.key[len("value ") :]
+    if prefix == "value#":
+        return [f"{kind}#{name}" for kind in kinds]
+    return [to_unique(name, kind) for kind in kinds] if prefix == "value " else []

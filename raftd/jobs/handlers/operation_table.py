@@ -27,7 +27,7 @@ from raftd.jobs.auth.permissions import (
 )
 from raftd.jobs.capacity import admission, old_levels
 from raftd.jobs.handlers import job_operations as jobs
-from raftd.jobs.handlers import put_runs, puts, replay, schedules, successors
+from raftd.jobs.handlers import put_runs, puts, replay, schedules, successors, values
 from raftd.jobs.handlers import tube_operations as tubes
 from raftd.jobs.model.session import AnySession, ClientSession, ConnectionSession
 from raftd.jobs.sessions import clients, connections, subscriptions
@@ -131,6 +131,7 @@ TRANSLATIONS: dict[type, Callable[[ConnectionSession, Any], o.Operation]] = {
 TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.Put: (puts.put_jobs, require(Right.PUT)),
     o.DeleteAndPut: (successors.delete_and_put, require_successors),
+    o.SetValue: (values.set_value, require(Right.PUT)),
     o.Reserve: (subscriptions.reserve, require(Right.WORK)),
     o.Subscribe: (subscriptions.subscribe, require(Right.WORK)),
     o.Flow: (subscriptions.flow, require_user),

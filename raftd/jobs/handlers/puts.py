@@ -1,16 +1,25 @@
-"""Operations that create jobs. See also `unique_puts.py` and `successors.py`."""
+"""Operations that create jobs. See also `unique_puts.py`, `values.py` and `successors.py`."""
 
 from __future__ import annotations
 
 from itertools import groupby
 from operator import attrgetter
 
+from msgspec.structs import replace
+
 from raftd.jobs import placement
+from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.capacity import admission, old_levels, released_clients, request_costs
+from raftd.jobs.capacity import (
+    admission,
+    framework_results,
+    old_levels,
+    released_clients,
+    request_costs,
+)
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.idempotency_keys import KeyUse
-from raftd.jobs.handlers import parent_closing, unique_puts
+from raftd.jobs.handlers import parent_closing, unique_puts, values
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import AnySession, ConnectionSession
 from raftd.jobs.model.tube import Tube
@@ -19,7 +28,8 @@ from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.levels import BUDGETS_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.users import Right
 
 _TEMPLATE, _BODY = attrgetter("pri", "delay_ms", "ttr_ms"), attrgetter("body")
 
@@ -42,11 +52,31 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
         if put.only_topic and put.tube not in queue.declarations:
             return r.NotFound()
         put = o.Put(put.tube, put.jobs, put.key, put.fingerprint)
-    reply = _put_new(queue, session, put)
+    if put.notices is None:
+        reply = _put_new(queue, session, put)
+    else:
+        reply = _put_with_notices(queue, session, put, put.notices)
     if key and type(reply) is r.InsertedMany:
         queue.keys.add(key, KeyUse(now_ms, put.fingerprint, reply.first, reply.count))
         if queue.level < VERSION_0_4_LEVEL:
             queue.keys.trim(now_ms)
+    return reply
+
+
+def _put_with_notices(
+    queue: Queue, session: AnySession, put: o.Put, notices: o.Notices
+) -> r.OperationReply:
+    access = queue.access
+    if queue.level < BUDGETS_LEVEL or (
+        access.is_enabled
+        and not access.has_right(session.login, Right.PUT, notices.tube, queue.now_ms)
+    ):
+        return _put_new(queue, session, replace(put, notices=None))
+    notices = replace(notices, owner=permissions.identity(queue, session))
+    reply = _put_new(queue, session, replace(put, notices=notices))
+    if type(reply) is r.InsertedMany and not reply.is_repeat:
+        for key in notices.keys:
+            framework_results.delete(queue, notices.tube, key)
     return reply
 
 
@@ -69,7 +99,8 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
             return rejection
         existing = unique_keys.find_unique_job(queue, put.tube, put.unique.key)
         if existing is None and queue.level >= VERSION_0_4_LEVEL and released_clients.is_value(put):
-            return unique_puts.put_value(queue, session, put, put.unique, cost)
+            value = released_clients.to_set_value(put, put.unique)
+            return values.store_value(queue, session, value, put, cost)
         if put.unique.replaces:
             return unique_puts.put_replacing(queue, session, put, put.unique, existing, cost)
         if existing is not None:

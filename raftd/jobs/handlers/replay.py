@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from raftd.jobs import placement, reservations
 from raftd.jobs.auth import audit
-from raftd.jobs.capacity.released_clients import is_chord_tube
+from raftd.jobs.capacity import released_clients
 from raftd.jobs.handlers import job_operations
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
@@ -97,8 +97,7 @@ def clear(queue: Queue, session: AnySession, operation: Clear) -> r.Replayed:
         lambda job: job.tube is tube and job.state is JobState[state.upper()],
         lambda job: type(job_operations.delete(queue, session, job.id)) is r.Deleted,
     )
-    # Each chord clears its tube when it ends. These records would displace all others.
-    if queue.level < VERSION_0_4_LEVEL or not is_chord_tube(tube.name):
+    if queue.level < VERSION_0_4_LEVEL or not released_clients.is_cleared_routinely(tube.name):
         _record(queue, session, f"clear-{state}", tube.name, after, reply)
     return reply
 

@@ -1,15 +1,14 @@
-"""Puts with a unique key: duplicates, replacing and debouncing a job, and framework values."""
+"""Puts with a unique key: duplicates, and replacing and debouncing a job."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
 from raftd.jobs import placement, reservations
-from raftd.jobs.auth import permissions
-from raftd.jobs.capacity import admission, framework_results, old_levels, released_clients
+from raftd.jobs.capacity import admission
 from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.containers.text_size import text_bytes
-from raftd.jobs.model.job import Job, JobState, Keeping
+from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import unique_keys
@@ -17,9 +16,8 @@ from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BUDGETS_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.policy import NO_POLICY
-from raftd.schema.tube_purposes import find_store
 
 
 def put_duplicate(
@@ -34,38 +32,6 @@ def put_duplicate(
             queue, session, Cost(jobs=1, other_bytes=text_bytes(put.key))
         )
     return rejection or r.InsertedMany(existing.id, 1, True)
-
-
-def put_value(
-    queue: Queue, session: AnySession, put: o.Put, unique: o.Unique, cost: Cost
-) -> r.OperationReply:
-    """Store a framework's value, unless its set has been dropped."""
-    key, tube = unique.key, put.tube
-    old = framework_results.find(queue, tube, key, queue.now_ms)
-    if old is not None and not unique.replaces:
-        return put_duplicate(queue, session, put, old, cost)
-    is_pinned = released_clients.is_pinned(put, key)
-    owner = permissions.identity(queue, session)
-    cost.store_as_value(tube, old)
-    if queue.level < BUDGETS_LEVEL:
-        keeping = Keeping(None if is_pinned else owner)
-        old_levels.add_value(queue, cost, put, key.encode(), is_pinned, old)
-        # A released worker does not mark the bookkeeping of a chord as a follow-up.
-        claim = put.is_follow_up is not False
-        is_started = not is_pinned or admission.is_follow_up(queue, session, claim)
-        rejection = admission.admit(queue, admission.find_payer(queue, session), cost, is_started)
-    else:
-        set_name = released_clients.find_set_name(tube, key) if is_pinned else ""
-        if set_name and framework_results.is_dropped(queue, (find_store(tube), set_name)):
-            return r.InsertedMany(0, 1, False)
-        keeping = Keeping(owner, set_name, not is_pinned)
-        rejection = admission.admit_value(queue, session, cost)
-    if rejection:
-        return rejection
-    id = framework_results.store(
-        queue, session.key, tube, key.encode(), put.jobs[0], put.ttl_ms, keeping
-    )
-    return r.InsertedMany(id, 1, old is not None)
 
 
 def put_replacing(

@@ -23,7 +23,7 @@ from raftd.jobs.tracking.job_details import AttemptState, JobDetails
 from raftd.jobs.tracking.outcomes import Ending
 from raftd.schema.commands import LowMemory, Settings
 from raftd.schema.levels import Since
-from raftd.schema.operations import Plan
+from raftd.schema.operations import Notices, Plan
 from raftd.schema.policy import DeadReason, Policy
 from raftd.schema.replies import JobOutcome, OperationReply
 from raftd.schema.users import Grant, Login, Password, Quota, Record
@@ -395,6 +395,15 @@ class DetailsPiece(Piece, frozen=True, tag=39):
     rows: list[tuple[int, JobDetails]]
 
 
+class NoticesPiece(Piece, frozen=True, tag=75):
+    """The notices of jobs: (job, notices)."""
+
+    since = 10
+    table = "tracking.notices"
+
+    rows: list[tuple[int, Notices]]
+
+
 class AttemptsPiece(Piece, frozen=True, tag=40):
     """The attempts of reserved jobs: (job, state)."""
 
@@ -588,6 +597,7 @@ class DeparturesPiece(Piece, frozen=True, tag=60):
 SideTablePiece = (
     TimesToLivePiece
     | DetailsPiece
+    | NoticesPiece
     | AttemptsPiece
     | ErrorsPiece
     | ParentIdsPiece

@@ -8,6 +8,7 @@ from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.side_tables import OptionTable, SideTable, SideTables
 from raftd.jobs.containers.text_size import header_bytes, text_bytes
 from raftd.jobs.tracking.departures import Departure
+from raftd.jobs.tracking.notices import NoticesTable
 from raftd.jobs.tracking.outcomes import Endings
 from raftd.schema.operations import Headers, Put
 
@@ -82,6 +83,7 @@ class Tracking:
 
     def __init__(self, tables: SideTables) -> None:
         self.details = DetailsTable(tables)
+        self.notices = NoticesTable(tables)
         #: A reserved job has an entry once it is touched, has a time limit or reports progress.
         self.attempts: SideTable[AttemptState] = SideTable(
             tables, sizes.ATTEMPT, has_own_removal=True, weight=0

@@ -19,6 +19,7 @@ from raftd.jobs.step_budget import LINE_STEPS, RESULT_BYTES_PER_STEP
 from raftd.limits import MAX_WAIT_MS, MAX_WAITS
 from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.node.state import NodeState
+from raftd.schema.levels import BUDGETS_LEVEL
 from raftd.schema.replies import TooMany
 from raftd.wire.client import Awaited, Waited
 
@@ -62,12 +63,18 @@ def find_outcome(
     return found if found.tube in readable else Waited("unknown")
 
 
-def _find_value(machine: StateMachine, tube: str, key: str, now_ms: int) -> Waited:
+def _find_value(machine: StateMachine, tube: str, key: str, after: int, now_ms: int) -> Waited:
     if (value := framework_results.find(machine, tube, key, now_ms)) is None:
         return Waited(
             "removed" if framework_results.was_evicted(machine, tube, key) else "pending", tube
         )
+    if value.id == after and machine.level >= BUDGETS_LEVEL:  # below, a new value can keep the id
+        return Waited("pending", tube)
     return Waited("done", tube, result=value.body if isinstance(value.body, bytes) else None)
+
+
+#: The id of a job, or the tube and the key of a value.
+_Subject = int | tuple[str, str]
 
 
 @dataclass(slots=True, eq=False)
@@ -78,13 +85,17 @@ class _JobWait:
     done: Done
     timer: Any = None
 
+    @property
+    def subject(self) -> _Subject:
+        return self.job[:2] if isinstance(self.job, tuple) else self.job
+
 
 class JobWaits:
     """The waits of this node's clients. `call_later` runs a function as part of the node."""
 
     def __init__(self, node: NodeState, call_later: Callable[..., Any]) -> None:
         #: The waits that have completed their read. The inner dicts are ordered sets.
-        self.by_job: dict[Awaited, dict[_JobWait, None]] = {}
+        self.by_job: dict[_Subject, dict[_JobWait, None]] = {}
         self._by_channel: dict[OrderedChannel, dict[_JobWait, None]] = {}
         self._node = node
         self._call_later = call_later
@@ -133,7 +144,7 @@ class JobWaits:
             for wait in list(self.by_job.get(id, ())):
                 self._check(wait)
 
-    def _find_changed(self) -> Iterator[Awaited]:
+    def _find_changed(self) -> Iterator[_Subject]:
         events, jobs = self._node.job_events, self._node.machine.jobs
         for id in events.job_ids(self._next_event, events.end):
             if id in self.by_job:
@@ -154,7 +165,7 @@ class JobWaits:
             return
         if not self.by_job:
             self._skip_events()
-        self.by_job.setdefault(wait.job, {})[wait] = None
+        self.by_job.setdefault(wait.subject, {})[wait] = None
         delay_s = min(timeout_ms, MAX_WAIT_MS) / 1000
         wait.timer = self._call_later(delay_s, partial(self._check, wait, is_final=True))
         self._check(wait)  # the result of the read can have been held back
@@ -176,10 +187,10 @@ class JobWaits:
         if wait.timer is not None and wait.timer.active():
             wait.timer.cancel()
         wait.timer = None
-        waits = self.by_job.get(wait.job, {})
+        waits = self.by_job.get(wait.subject, {})
         waits.pop(wait, None)
         if not waits:
-            self.by_job.pop(wait.job, None)
+            self.by_job.pop(wait.subject, None)
 
     def _answer(self, wait: _JobWait, found: Waited, index: int) -> None:
         waits = self._by_channel.get(wait.channel, {})

@@ -291,7 +291,7 @@ class ClientProtocol(HelloProtocol):
             return
         self.node.job_waits.wait(
             self.session,
-            request.value or request.job,
+            request.awaited,
             request.timeout_ms,
             lambda: self.permissions().readable,
             partial(self._send_answer, request.id),

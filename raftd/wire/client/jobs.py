@@ -10,8 +10,8 @@ from raftd.schema.replies import Children, JobOutcome
 from raftd.schema.search import Search
 from raftd.wire.client.base import BaseMessage, BaseRequest
 
-#: The id of a job, or the tube and the unique key of a value.
-Awaited = int | tuple[str, str]
+#: The id of a job; or the tube and the unique key of a value, and `WaitRequest.after`.
+Awaited = int | tuple[str, str, int]
 
 
 class JobRequest(BaseRequest, frozen=True, tag=22):
@@ -207,7 +207,8 @@ class WaitRequest(BaseRequest, frozen=True, tag=36):
     """Wait up to `timeout_ms` (at most a minute) for a job to end. The reply is a `Waited`.
 
     With `value`, the tube and the unique key of a framework's value, wait until that value exists.
-    The outcome is then "done", and the result is its body unless that is in a body file.
+    The outcome is then "done", and the result is its body unless that is in a body file. A
+    value with the id `after` counts as absent, but only since feature level 10.
     """
 
     since = 8
@@ -215,6 +216,11 @@ class WaitRequest(BaseRequest, frozen=True, tag=36):
     job: int
     timeout_ms: int = 0
     value: Annotated[tuple[str, str] | None, Since(9)] = None
+    after: Annotated[int, Since(10, is_optional=True)] = 0
+
+    @property
+    def awaited(self) -> Awaited:
+        return self.job if self.value is None else (*self.value, self.after)
 
 
 class Waited(BaseMessage, frozen=True, tag=62):

@@ -46,7 +46,7 @@ PUT, WORK, READ, MANAGE, OPERATE = Right
 USER, OVERVIEW, PUBLIC = "user", "overview", "no user"
 #: Permission to put and to manage in all tubes; and any one of put, read and manage.
 BOTH, ANY = "both", "any"
-WORK_AND_PUT = "work and put"
+WORK_AND_PUT, PUT_ANYWHERE = "work and put", "put in all tubes"
 Need = Right | str
 
 USERS: dict[str, set[tuple[Right, str]]] = {
@@ -79,6 +79,8 @@ def is_allowed(user: str, need: Need) -> bool:
         )
     if need == WORK_AND_PUT:
         return is_allowed(user, WORK) and is_allowed(user, PUT)
+    if need == PUT_ANYWHERE:
+        return (PUT, "*") in granted
     if need == BOTH:
         return {(PUT, "*"), (MANAGE, "*")} <= granted
     return any(right is need and tubes in (TUBE, "*") for right, tubes in granted)
@@ -407,6 +409,7 @@ OPERATIONS: dict[type, tuple[Need, Callable[[NodeWithUsers], operations.Operatio
         PUT,
         lambda node: operations.Put(TUBE, [operations.NewJob(1, 0, 1_000, b"x")]),
     ),
+    operations.SetValue: (PUT_ANYWHERE, lambda node: operations.SetValue("results;a", "a", b"")),
     operations.Reserve: (WORK, lambda node: operations.Reserve([TUBE])),
     operations.Subscribe: (WORK, lambda node: operations.Subscribe([TUBE], 1)),
     operations.Flow: (USER, lambda node: operations.Flow(999, 0)),

@@ -16,7 +16,7 @@ def watch_waits(process: Process) -> None:
 
     def checked() -> None:
         poll()
-        for id in node.job_waits.by_job:
+        for id in {wait.job for waits in node.job_waits.by_job.values() for wait in waits}:
             outcome = find_outcome(node.machine, id, node.machine.now_ms, EVERY_TUBE).outcome
             text = f"node {process.node_id} still waits for {id}, which is {outcome}"
             # A value that is evicted as soon as it is stored leaves no key for the node to match.

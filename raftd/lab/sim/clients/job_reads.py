@@ -65,11 +65,11 @@ class JobReads:
                 command = ["wait", request.job, found.result]
                 self._record(command, sent_at, index, [found.outcome, found.tube])
             else:
-                command = ["wait-value", *request.value, found.outcome, found.result]
+                command = ["wait-value", *request.value, request.after, found.outcome, found.result]
                 self._record(command, sent_at, index, found.outcome)
             send(w.Answer(request.id, index, found))
 
-        awaited = request.value or request.job
+        awaited = request.awaited
         node.job_waits.wait(self._channel, awaited, request.timeout_ms, lambda: EVERY_TUBE, done)
 
     def find(self, request: w.FindRequest, send: Callable[[w.Answer], None]) -> None:

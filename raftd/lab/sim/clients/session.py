@@ -219,12 +219,12 @@ class SimSession:
                     else self._choose_job(x)
                 )
                 self._wait(id, z)
+            case "put value" if y % 3 == 0:
+                self._request(workflows.choose_task(Random(x), tube, self._make_body(x)))
             case "put value":
                 self._request(workflows.choose_value(Random(x), self._make_body(x)))
             case "wait for value":
-                put = workflows.choose_value(Random(x), b"")
-                assert put.unique is not None
-                self._wait((put.tube, put.unique.key), z)
+                self._wait((*workflows.choose_key(Random(x)), y % 2 and self._choose_job(x)), z)
             case "prefetch":
                 self._prefetch(tube, y, z)
             case "workflow" | "import":

@@ -13,6 +13,7 @@ from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.tube_purposes import VALUE_DELAY_S
 
 _KINDS = {"group": 8, "parent": 4, "child": 2, "close": 1, "cancel": 1, "replace": 4, "step": 4}
+_STORE = "results;sim"
 _DELAYS_MS = (0, 0, 0, 700)
 
 
@@ -73,17 +74,34 @@ def choose_import(
     return buried
 
 
-def choose_value(random: Random, body: bytes) -> o.Put:
-    """Return the put of a framework's result, or of the state of a chord."""
-    key = f"{random.choice(('task ', 'task ', 'chord-unlock-'))}{random.randrange(4)}"
-    is_member = random.random() < 0.25
+def choose_key(random: Random) -> tuple[str, str]:
+    """Return the tube and the key of a framework's result, or of the state of a chord."""
+    kind = random.choice(("value ", "value ", "value ", "signal ", "chord-unlock-"))
+    tube = f"{_STORE};chord-unlock-{random.randrange(4)}" if random.random() < 0.25 else _STORE
+    return tube, f"{kind}{random.randrange(4)}"
+
+
+def choose_value(random: Random, body: bytes) -> o.Put | o.SetValue:
+    """Return the operation with which a new or a released client stores a value."""
+    (tube, key), replaces = choose_key(random), random.random() < 0.7
+    ttl_ms = random.choice((2_000, 600_000))
+    if random.random() < 0.4:
+        set_name = random.choice(("", "", "", "chord-unlock-0", "other"))
+        return o.SetValue(tube, key, body, ttl_ms, not replaces, random.random() < 0.7, set_name)
     return o.Put(
-        f"results;sim;chord-unlock-{random.randrange(4)}" if is_member else "results;sim",
+        tube,
         [o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, body)],
-        unique=o.Unique(key, replaces=random.random() < 0.7),
-        ttl_ms=random.choice((2_000, 600_000)),
+        unique=o.Unique(key, replaces=replaces),
+        ttl_ms=ttl_ms,
         is_pinned=random.choice((None, None, True, False)),
     )
+
+
+def choose_task(random: Random, tube: str, body: bytes) -> o.Put:
+    """Return the put of a job with notices."""
+    put = _choose_put(random, [tube], body)
+    own, shared = (f"link {random.randrange(4)}" for _ in range(2))
+    return replace(put, jobs=put.jobs[:1], notices=o.Notices(_STORE, (own,), (shared,)))
 
 
 def choose_children(

@@ -196,7 +196,7 @@ def _drop(model: Model, item: KeptItem, resource: str) -> None:
         return
     members = find_members(model)[store, name]
     newest = max(members, key=lambda job: job["id"])
-    mark = [f"dropped {name}", item.owner, "", False]
+    mark = [f"dropped {name}", item.owner, "", True]
     new = newest["pri"], newest["ttr"], resource.encode()
     model.store_value(store, mark, new, newest["deadline"] - model.now_ms)
     for job in members:

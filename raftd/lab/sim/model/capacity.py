@@ -20,6 +20,8 @@ from raftd.lab.sim.model.sizes import (
     details_bytes,
     find_values,
     large_bytes,
+    notice_text_bytes,
+    notices_bytes,
     text_bytes,
     value_bytes,
 )
@@ -64,8 +66,8 @@ class RequestCost:
                 self.bodies.append(body)
                 self.disk += large_bytes(body)
                 self.other += tracking.count_header_bytes(put.headers) + unique
-                self.other += text_bytes(put.group)
-                self.memory += 350 + body_bytes(body)
+                self.other += text_bytes(put.group) + notice_text_bytes(put.notices)
+                self.memory += 350 + body_bytes(body) + notices_bytes(put.notices)
                 self.memory += details_bytes(put.headers, put.time_limit_ms)
                 options = (put.jobs[0][1], put.ttl_ms, unique, put.group, put.parent, put.open_ms)
                 sizes = (340, 450, 460 + unique, 250, 119, 660)
@@ -81,7 +83,7 @@ class RequestCost:
     def remove_job(self, model: Model, job: Job) -> None:
         self.memory -= 350 + body_bytes(job["body"]) + 250 * bool(job["group"])
         self.memory -= details_bytes(job["headers"], job["time_limit"])
-        self.memory -= 110 * bool(find_parent(model, job))
+        self.memory -= 110 * bool(find_parent(model, job)) + notices_bytes(job["notices"])
         self.disk -= large_bytes(job["body"])
         if job["tube"] in self.growth:
             jobs, size = self.growth[job["tube"]]
@@ -195,7 +197,7 @@ def is_needed_by_chord(tube: str, key: str, body: bytes) -> bool:
 
 
 def find_value_outcome(
-    model: Model, read_ms: int, tube: str, key: str, outcome: str, result: bytes | None
+    model: Model, read_ms: int, tube: str, key: str, after: int, outcome: str, result: bytes | None
 ) -> str:
     """Return the outcome of a wait for a value, whose client received `outcome` and `result`.
 
@@ -204,6 +206,8 @@ def find_value_outcome(
     for job in find_values(model):
         is_due = outcome != "done" and job["deadline"] <= read_ms
         if (job["tube"], job["value"][0]) == (tube, key) and not is_due:
+            if job["id"] == after and model.level >= budgets.LEVEL:
+                return "pending"
             is_in_file = result is None and large_bytes(job["body"])
             return "done" if result == job["body"] or is_in_file else f"done with {job['body']!r}"
     return "removed" if (tube, key) in model.evicted_values else "pending"
@@ -226,7 +230,7 @@ def _measure(model: Model) -> int:
         stored += 350 + body_bytes(job["body"]) + 250 * bool(job["group"])
         stored += details_bytes(job["headers"], job["time_limit"]) + 50 * bool(job["ttl"])
         stored += text_bytes(job["unique"]) + 60 * bool(job["unique"] and not job["dead_reason"])
-        stored += 110 * bool(job["parent"])
+        stored += 110 * bool(job["parent"]) + notices_bytes(job["notices"])
         other += 180 * bool(job["reserves"] or job["kicks"] or job["delay"])
         other += {"reserved": 200, "delayed": 160, "buried": 100}.get(job["state"], 0)
         other += 400 * job["has record"] + 80 * job["cancelled"]

@@ -259,6 +259,10 @@ def _fits(model: Model, tube: str, excluded: list[Job], jobs: int, size: int) ->
     )
 
 
+def has_room(model: Model, tube: str, size: int) -> bool:
+    return tube not in model.policies or _fits(model, tube, [], 1, size)
+
+
 def _dead_letter_has_room(model: Model, tube: str, jobs: list[Job]) -> bool:
     target = model.policies[tube]["dead_letter"]
     if target not in model.policies:
@@ -431,6 +435,7 @@ def _expire(model: Model, job: Job) -> None:
 def dead_letter(model: Model, job: Job, reason: str) -> None:
     tube = job["tube"]
     model.ended["died"] += 1
+    model.job_stopped(job)
     job |= {"expires": 0, "expired": False, "ttl": 0}
     job["has record"] = True
     job |= {"dead_reason": reason, "died": model.now_ms, "attempts": attempts(job), "origin": tube}

@@ -13,6 +13,7 @@ from raftd.lab.sim.model.users import NOT_AUTHORIZED, NOT_FOUND, Key, Refusal
 
 # Tags of replies (`raftd/schema/replies.py`).
 _INSERTED_MANY, _KEY_REUSED, _UNCHANGED_JOBS = 18, 19, 26
+_VALUE_SET = 75
 _DELETE = 7
 
 Model = Any  # avoids a circular import
@@ -42,6 +43,7 @@ class PutFields(NamedTuple):
     is_buried: bool = False
     may_overfill: bool = False
     is_retry: bool = False
+    notices: Any = None
 
 
 def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -> list[Any]:
@@ -52,7 +54,14 @@ def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -
             return [_INSERTED_MANY, ids[0], len(ids), True] if is_same else [_KEY_REUSED]
     if only_topic and put.tube not in model.topics:
         return [NOT_FOUND]
-    reply = _put_new(model, key, put)
+    notices: Any = None
+    if put.notices and model.level >= budgets.LEVEL:
+        owner = access.identity(model, access.find_login(model, key))
+        is_allowed = not model.users or access.allows(model, key, "put", put.notices[0])
+        notices = [*put.notices[:3], owner] if is_allowed else None
+    reply = _put_new(model, key, put._replace(notices=notices))
+    if notices and reply[0] == _INSERTED_MANY and not reply[3]:
+        _delete_values(model, notices[0], notices[1])
     if name and reply[0] == _INSERTED_MANY:
         model.remember_key(name, put.fingerprint, list(range(reply[1], reply[1] + reply[2])))
     return reply
@@ -77,7 +86,11 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
     old = policies.find_unique_job(model, put.tube, put.unique[0]) if put.unique else None
     is_value = put.unique and put.tube.startswith("results;") and put.jobs[0][1] >= VALUE_DELAY_MS
     if is_value and old is None and model.level >= capacity.LEVEL:
-        return _put_value(model, key, put, cost)
+        name, body, is_pinned = put.unique[0], put.jobs[0][3], put.is_pinned
+        if is_pinned is None:
+            is_pinned = capacity.is_needed_by_chord(put.tube, name, body)
+        set_name = budgets.find_set_name(put.tube, name) if is_pinned else ""
+        return _put_value(model, key, put, cost, not is_pinned, set_name)
     if put.unique and any(put.unique[3:]):
         return _put_replacing(model, key, put, old, cost)
     if old is not None:
@@ -113,15 +126,42 @@ def _check_old_put(model: Model, key: Key, cost: RequestCost) -> Refusal:
     return capacity.admit(model, user and dict(user), trial, False)
 
 
-def _put_value(model: Model, key: Key, put: PutFields, cost: RequestCost) -> list[Any]:
+def set_value(model: Model, key: Key, tube: str, name: str, body: bytes, *fields: Any) -> list[Any]:
+    ttl_ms, if_absent, is_final, set_name = fields
+    unique = [name, False, 0, not if_absent, 0]
+    put = PutFields(tube, [(0, VALUE_DELAY_MS, 0, body)], unique=unique, ttl_ms=ttl_ms)
+    if policies.find_unique_job(model, tube, name) is not None:
+        return _put_new(model, key, put)
+    model.steps += model.cost["job"]
+    cost = RequestCost().add_put(model, put, [tube])
+    reply = _put_value(model, key, put, cost, is_final, set_name)
+    return [_VALUE_SET, not reply[3]] if reply[0] == _INSERTED_MANY else reply
+
+
+def store_notices(model: Model) -> None:
+    for id, (tube, keys, shared_keys, owner) in sorted(model.due_notices.items()):
+        for name in keys + shared_keys:
+            if policies.has_room(model, tube, len(str(id))):
+                store_value(model, tube, [name, owner, "", False], (0, 0, b"%d" % id), 86_400_000)
+    model.due_notices.clear()
+
+
+def _delete_values(model: Model, tube: str, names: list[str]) -> None:
+    for name in names:
+        if (job := budgets.find_value(model, tube, name)) and model.now_ms < job["deadline"]:
+            model.remove(job, "deleted")
+            model.drop_unused_tubes()
+
+
+def _put_value(
+    model: Model, key: Key, put: PutFields, cost: RequestCost, is_final: bool, set_name: str
+) -> list[Any]:
     (pri, _, ttr_ms, body), name = put.jobs[0], put.unique[0]
     stored = budgets.find_value(model, put.tube, name)
     old = stored if stored and model.now_ms < stored["deadline"] else None
     if old is not None and not any(put.unique[3:]):
         return _put_duplicate(model, key, put, old, cost)
-    is_pinned = put.is_pinned
-    if is_pinned is None:
-        is_pinned = capacity.is_needed_by_chord(put.tube, name, body)
+    is_pinned = not is_final
     cost.memory = cost.disk = 0
     if old is not None:
         growth = len(body) - len(old["body"])
@@ -132,16 +172,18 @@ def _put_value(model: Model, key: Key, put: PutFields, cost: RequestCost) -> lis
         value = [name, None if is_pinned else owner, "", True]
         refusal = _admit_old_value(model, key, put, cost, old if is_pinned else None, is_pinned)
     else:
-        set_name = budgets.find_set_name(put.tube, name) if is_pinned else ""
         if set_name and budgets.is_dropped(model, put.tube, set_name):
             return [_INSERTED_MANY, 0, 1, False]
-        value, is_worker = [name, owner, set_name, not is_pinned], access.may_work(user)
+        value, is_worker = [name, owner, set_name, is_final and not set_name], access.may_work(user)
         refusal = capacity.admit(model, None if is_worker else user, cost, is_worker)
         if is_worker and not refusal:
             access.jobs_created(model, user, 1, len(body) + cost.other)
     if refusal:
         return refusal
     id = store_value(model, put.tube, value, (pri, ttr_ms, body), put.ttl_ms)
+    if model.level >= budgets.LEVEL and name.startswith("value "):
+        kinds = ("signal", "link") if is_final else ("signal",)
+        _delete_values(model, put.tube, [name.replace("value", kind, 1) for kind in kinds])
     return [_INSERTED_MANY, id, 1, old is not None]
 
 

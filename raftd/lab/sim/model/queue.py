@@ -183,6 +183,7 @@ class Model:
         self.groups: dict[str, dict[str, Any]] = {}
         self.parents: dict[int, dict[str, Any]] = {}
         #: Tubes that have lost their last group in this entry.
+        self.due_notices: dict[int, Any] = {}
         self.had_groups: set[str] = set()
         self.schedules: dict[str, dict[str, Any]] = {}
         self.last_schedule = 0
@@ -373,6 +374,7 @@ class Model:
         for tube in sorted({*self.groups, *self.had_groups}):
             self.dispatch(tube)
         self.had_groups.clear()
+        puts.store_notices(self)
         if self.level >= capacity.LEVEL:
             capacity.end_entry(self)
         return self._replies
@@ -876,6 +878,7 @@ class Model:
             "ttl": put.ttl_ms,
             "has record": put.ttl_ms > 0,
             "group": put.group,
+            "notices": put.notices,
             "position": None,
             "holds": "",
             "parent": 0,
@@ -1074,8 +1077,13 @@ class Model:
             self.bury(job)
         return [BURIED]
 
+    def job_stopped(self, job: dict[str, Any]) -> None:
+        if job["notices"]:
+            self.due_notices[job["id"]] = job["notices"]
+
     def bury(self, job: dict[str, Any]) -> None:
         """Bury a job. Buried jobs are kept in FIFO order."""
+        self.job_stopped(job)
         groups.job_stopped(self, job)
         self._order += 1
         job |= {
@@ -1089,6 +1097,8 @@ class Model:
         if self.level >= tracking.DEPARTURES_LEVEL:
             self.departures.append((job["id"], departure))
         if outcome := tracking.OUTCOMES[departure]:
+            if outcome != "done":
+                self.job_stopped(job)
             tracking.job_removed(self, job, outcome)
             dependencies.job_removed(self, job, outcome)
         del self.jobs[job["id"]]

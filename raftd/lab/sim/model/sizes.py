@@ -24,6 +24,14 @@ def large_bytes(body: bytes) -> int:
     return len(body) if len(body) >= _LARGE_BODY else 0
 
 
+def notice_text_bytes(notices: Any) -> int:
+    return len(notices[0]) + text_bytes("".join(notices[1] + notices[2])) if notices else 0
+
+
+def notices_bytes(notices: Any) -> int:
+    return 220 + 60 * len(notices[1] + notices[2]) + notice_text_bytes(notices) if notices else 0
+
+
 def details_bytes(headers: Any, time_limit_ms: int) -> int:
     size = 200 + 220 * len(headers) + tracking.count_header_bytes(headers)
     return size if headers or time_limit_ms else 0

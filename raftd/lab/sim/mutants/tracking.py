@@ -19,6 +19,7 @@ from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts, search
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.tracking.job_details import DetailsTable
+from raftd.jobs.tracking.notices import NoticesTable
 from raftd.jobs.tracking.outcomes import Endings
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
@@ -92,6 +93,11 @@ def _dead_letter_loses_its_headers(original: Any) -> Any:
 @mutant("headers not stored", DetailsTable, "to_row")
 def _headers_not_stored(original: Any) -> Any:
     return lambda self, put: original(self, put) if put.time_limit_ms else None
+
+
+@mutant("notice of a stopped job not stored", NoticesTable, "job_stopped", focus=_VALUES)
+def _notice_of_a_stopped_job_not_stored(original: Any) -> Any:
+    return lambda self, id: None
 
 
 @mutant("failed attempts not recorded", attempts, "record_failure")

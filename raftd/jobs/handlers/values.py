@@ -1,0 +1,70 @@
+"""Operations that store the values of the frameworks (`capacity/framework_results.py`)."""
+
+from __future__ import annotations
+
+from raftd.jobs.auth import permissions
+from raftd.jobs.capacity import (
+    admission,
+    framework_results,
+    old_levels,
+    released_clients,
+    request_costs,
+)
+from raftd.jobs.capacity.request_costs import Cost
+from raftd.jobs.handlers import unique_puts
+from raftd.jobs.model.job import Keeping
+from raftd.jobs.model.session import AnySession
+from raftd.jobs.policies import unique_keys
+from raftd.jobs.state import Queue
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.levels import BUDGETS_LEVEL
+from raftd.schema.tube_purposes import find_store
+
+
+def set_value(queue: Queue, session: AnySession, value: o.SetValue) -> r.OperationReply:
+    """Store a value. If a job has its key, such as an unconverted value, reply as to a put."""
+    put = released_clients.to_put(value)
+    assert put.unique is not None
+    cost = request_costs.of_put(queue, put, put.tubes)
+    queue.charge_to_batch(queue.costs.job)
+    if (job := unique_keys.find_unique_job(queue, value.tube, value.key)) is None:
+        reply = store_value(queue, session, value, put, cost)
+        return r.ValueSet(not reply.is_repeat) if type(reply) is r.InsertedMany else reply
+    if value.if_absent:
+        return unique_puts.put_duplicate(queue, session, put, job, cost)
+    return unique_puts.put_replacing(queue, session, put, put.unique, job, cost)
+
+
+def store_value(
+    queue: Queue, session: AnySession, value: o.SetValue, put: o.Put, cost: Cost
+) -> r.OperationReply:
+    """Store a value, unless its set has been dropped. `put` is the equivalent put."""
+    tube, key, set_name = value.tube, value.key, value.set_name
+    old = framework_results.find(queue, tube, key, queue.now_ms)
+    if old is not None and value.if_absent:
+        return unique_puts.put_duplicate(queue, session, put, old, cost)
+    owner = permissions.identity(queue, session)
+    cost.store_as_value(tube, old)
+    if queue.level < BUDGETS_LEVEL:
+        is_pinned = not value.is_final
+        keeping = Keeping(None if is_pinned else owner)
+        old_levels.add_value(queue, cost, put, key.encode(), is_pinned, old)
+        # A released worker does not mark the bookkeeping of a chord as a follow-up.
+        claim = put.is_follow_up is not False
+        is_started = not is_pinned or admission.is_follow_up(queue, session, claim)
+        rejection = admission.admit(queue, admission.find_payer(queue, session), cost, is_started)
+    elif set_name and framework_results.is_dropped(queue, (find_store(tube), set_name)):
+        return r.InsertedMany(0, 1, False)
+    else:
+        keeping = Keeping(owner, set_name, value.is_final and not set_name)
+        rejection = admission.admit_value(queue, session, cost)
+    if rejection:
+        return rejection
+    id = framework_results.store(
+        queue, session.key, tube, key.encode(), put.jobs[0], value.ttl_ms, keeping
+    )
+    if queue.level >= BUDGETS_LEVEL:
+        for outdated in released_clients.find_outdated_keys(value):
+            framework_results.delete(queue, tube, outdated)
+    return r.InsertedMany(id, 1, old is not None)
