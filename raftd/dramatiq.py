@@ -33,7 +33,7 @@ from raftd.client.brokers.reports import (
     delete_reported,
     describe_attempt,
 )
-from raftd.client.brokers.result_links import Ending, ResultLinks, is_connected_to
+from raftd.client.brokers.result_links import AwaitedResults, Ending, request_notices
 from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
@@ -178,7 +178,12 @@ class RaftdBroker(Broker):
 
     def _put(self, message: Message, delay: int | None) -> int:
         """Put a message, and return the id of its job, or 0 if it is unknown."""
-        with mark_retry(bool(message.options.get("retries"))):
+        results = None
+        if (backend := self._find_result_backend(message)) is not None:
+            key = backend.build_message_key(message)
+            results = AwaitedResults(backend.url, backend.namespace, [key])
+        is_retry = bool(message.options.get("retries"))
+        with mark_retry(is_retry), request_notices(self.client, results):
             id = publish(
                 self.client,
                 message.queue_name,
@@ -188,10 +193,6 @@ class RaftdBroker(Broker):
                 key=str(uuid4()),
                 **self._find_job_options(message),
             )
-        backend = self._find_result_backend(message)
-        if id is not None and backend is not None and is_connected_to(self.client, backend.url):
-            key = backend.build_message_key(message)
-            ResultLinks(self.client, backend.namespace).set(key, id, (delay or 0) / 1000)
         return id or 0
 
     def _find_result_backend(self, message: Message) -> RaftdResultBackend | None:
@@ -405,4 +406,3 @@ class RaftdResultBackend(ResultBackend):
         with _convert_errors(), record_errors():
             ttl_s = check_ttl(float(ttl) / 1000)  # Dramatiq's Redis backend also accepts text
             persist(client, partial(store.set, message_key, value, ttl_s))
-        store.links.remove(message_key)

@@ -38,7 +38,7 @@ from raftd.client.brokers.reports import (
     describe_attempt,
     send_report,
 )
-from raftd.client.brokers.result_links import Ending, ResultLinks, is_connected_to
+from raftd.client.brokers.result_links import AwaitedResults, Ending, request_notices
 from raftd.client.brokers.result_store import AsyncResultStore
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
@@ -315,12 +315,15 @@ class RaftdBroker(AsyncBroker):
         """Put a task into the queue."""
         client, options = await self._clients.get(), _find_job_options(message.labels)
         tube = message.labels.get("queue_name") or self._tube
-        with mark_retry("_retries" in message.labels):
+        results = None
+        if isinstance(backend := self.result_backend, RaftdResultBackend):
+            results = AwaitedResults(
+                backend._url, backend._namespace, [f"result {message.task_id}"]
+            )
+        with mark_retry("_retries" in message.labels), request_notices(client, results):
             id = await publish_async(
                 client, tube, message.message, ttr=TASK_TTR_S, key=str(uuid4()), **options
             )
-        if isinstance(self.result_backend, RaftdResultBackend):
-            self.result_backend._link(client, message.task_id, id, options.get("delay", 0))
         if (attempt := _find_attempt()) is not None and attempt.ended_id == message.task_id:
             attempt.error = None  # the retry publishes all messages again
             attempt.retry_id = id
@@ -366,13 +369,8 @@ class RaftdResultBackend(AsyncResultBackend):
     async def shutdown(self) -> None:
         await self._clients.close()
 
-    def _link(self, client: AsyncClient, task_id: str, job_id: int, delay_s: float) -> None:
-        if is_connected_to(client, self._url):
-            ResultLinks(client, self._namespace).set(f"result {task_id}", job_id, delay_s)
-
     async def set_result(self, task_id: str, result: TaskiqResult[Any]) -> None:
         await self._set(f"result {task_id}", result.model_dump_json())
-        ResultLinks(await self._clients.get(), self._namespace).remove(f"result {task_id}")
 
     async def is_result_ready(self, task_id: str) -> bool:
         """Return whether a task has ended, even if its result was evicted."""

@@ -8,14 +8,12 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from time import time
 from typing import Any, TypeVar
 
 from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
-from kombu.utils.functional import LRUCache
 
 from raftd.celery import endings, read_ahead, signals  # noqa: F401 - `signals` marks follow-up puts
 from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, FinishedMember
@@ -24,7 +22,7 @@ from raftd.client.brokers.batches import Steps, run_steps
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, persist
 from raftd.client.brokers.pipeline import close_pipeline, open_pipeline
-from raftd.client.brokers.result_links import Ending, ResultLinks, is_connected_to
+from raftd.client.brokers.result_links import AwaitedResults, Ending, next_task
 from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.support import celery_worker_created, check_ttl, shared_client
 from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS, describe_error
@@ -42,8 +40,6 @@ _MIN_CHORD_S = 7 * 86_400
 _NAMESPACE = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 #: The state of a task whose result was evicted. With FAILURE, the rest of its workflow would fail.
 EVICTED = "EVICTED"
-#: Maximum number of lazy headers that a sender remembers. An error can leave one unfinished.
-_MAX_LAZY_HEADERS = 100
 
 
 class _WorkerAttempt(TaskAttempt):
@@ -87,7 +83,6 @@ class RaftdBackend(KeyValueStoreBackend):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self._lazy_headers = LRUCache(_MAX_LAZY_HEADERS)  # by group id
         read_ahead.extend_groups(self.app.GroupResult)
         transport_options = self.app.conf.get("result_backend_transport_options") or {}
         self._namespace = transport_options.get("namespace", DEFAULT_NAMESPACE)
@@ -187,14 +182,8 @@ class RaftdBackend(KeyValueStoreBackend):
             return super()._store_result(task_id, result, state, traceback, request, **options)
         meta = self._get_result_meta(result, state, traceback, request)
         value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
-        values, key = self._values, self._to_key(task_id)
-
-        def storing() -> Steps[bool]:
-            is_new = yield from values.adding(key, value, self.expires or None)
-            # An earlier try can have stored the value without waking its readers.
-            yield from values.announcing(key)
-            return is_new
-
+        storing = partial(self._values.adding, self._to_key(task_id), value, self.expires or None)
+        procedures: list[Callable[[], Steps[Any]]]
         procedures = [storing] if member is None else [storing, member.recording]
         results = self._persist(lambda: run_steps(self._client, *(each() for each in procedures)))
         if not results[0]:
@@ -213,15 +202,11 @@ class RaftdBackend(KeyValueStoreBackend):
     def _set_with_state(self, key: bytes, value: bytes | str, state: str) -> None:
         own = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
         ttl_s = self.expires if own is None else self.prepare_expires(own)
-        # Readers would take the eviction of an unfinished task's state for that of its result.
-        store = partial(self._values.set, is_pinned=state not in states.READY_STATES)
+        store = partial(self._values.set, is_final=state in states.READY_STATES)
         self._persist(partial(store, key.decode(), ensure_bytes(value), ttl_s or None))
-        if state in states.READY_STATES:
-            self._values.links.remove(key.decode())
 
     def delete(self, key: bytes) -> None:
         self._persist(partial(self._values.delete, key.decode()))
-        self._persist(partial(self._values.delete_link, key.decode()))
 
     # -- tasks without a result ---------------------------------------------------------------
 
@@ -232,32 +217,14 @@ class RaftdBackend(KeyValueStoreBackend):
         return self.get_key_for_chord(group_id).decode()
 
     def on_task_call(self, producer: Any, task_id: str) -> Meta:
-        """Arrange that the result of the task that is being sent is linked to its job."""
-        endings.sent_task.set(endings.SentTask(task_id, partial(self._task_sent, producer)))
+        """Arrange that the put of the task that is being sent has notices."""
+
+        def announce(task_ids: list[str], group_ids: list[str]) -> None:
+            keys = list(map(self._to_key, task_ids)), list(map(self._to_header_key, group_ids))
+            next_task.set((task_id, AwaitedResults(self.url, self._namespace, *keys)))
+
+        endings.sent_task.set(endings.SentTask(task_id, announce))
         return {}
-
-    def _task_sent(self, producer: Any, task_ids: list[str], group_id: str | None) -> None:
-        if (job := getattr(producer.channel, "last_put", None)) is None:
-            return
-        client, keys = producer.channel.connection.raftd, [self._to_key(id) for id in task_ids]
-        if not is_connected_to(client, self.url):
-            return
-        links = ResultLinks(client, self._namespace)
-
-        def job_stored(job_id: int) -> None:
-            for key in keys:
-                links.set(key, job_id, job.run_at.timestamp() - time() if job.run_at else 0)
-
-        if job.id is None:
-            job.on_stored = job_stored
-        else:
-            job_stored(job.id)
-        if group_id is not None and (header := self._lazy_headers.get(group_id)) is not None:
-            header.keys += keys[1:] or keys
-            if header.size is not None:
-                links.set(self._to_header_key(group_id), header.keys)
-                if len(header.keys) >= header.size:
-                    del self._lazy_headers[group_id]
 
     def _to_meta(self, value: bytes | None) -> Meta:
         return self.decode_result(value) if value else {"status": states.PENDING, "result": None}
@@ -391,21 +358,16 @@ class RaftdBackend(KeyValueStoreBackend):
             links.set(self._to_key(task_id), [key])
         # Other types are lazy, and must not be evaluated here.
         if type(results) not in (list, tuple):
-            self._lazy_headers[group_id] = endings.LazyHeader()
             return
-        member_ids = [member.id for member in endings.flatten(results)]
-        links.set(key, [self._to_key(id) for id in member_ids])
         if any(isinstance(result, GroupResult) for result in results):
             header = self.encode(self.app.GroupResult(group_id, results).as_tuple())
             self._persist(partial(self._chord(group_id).set_header, ensure_bytes(header)))
-        open_pipeline(group_id, member_ids)
+        open_pipeline(group_id, [member.id for member in endings.flatten(results)])
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the size of a header. Celery calls this just before it sends the last member."""
         close_pipeline(group_id)
         self._persist(partial(self._chord(group_id).set_size, chord_size))
-        if (header := self._lazy_headers.get(group_id)) is not None:
-            header.size = chord_size
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._persist(partial(self._chord(chord_id).extend, result.id))
@@ -421,5 +383,4 @@ class RaftdBackend(KeyValueStoreBackend):
         if not request.group or not request.id:
             return
         member = member or FinishedMember(self, self._chord(request.group), request, state, result)
-        if member.finish():
-            self._values.links.remove(self._to_header_key(request.group))
+        member.finish()

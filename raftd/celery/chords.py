@@ -5,16 +5,18 @@ twice counts once. The member that completes the set claims the chord, sends the
 marks the chord as ended. If its worker fails in between, the member is redelivered, finds its own
 claim, and sends the callback again with the same idempotency key.
 
-All values of an unfinished chord are pinned, so that the cluster does not evict them. The key names
-the store of the members, and therefore outlasts evictions too.
+The values of an unfinished chord form a set, which the cluster evicts only as a whole. The first
+member that then finds the set's mark claims the chord in the same way, and fails it. The
+idempotency key names the store of the members, and therefore outlasts evictions.
 """
 
 from __future__ import annotations
 
 import logging
+import re
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from celery import exceptions, states
 from celery.backends.base import Backend
@@ -23,10 +25,13 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import ensure_bytes
 
 from raftd.client import Client
-from raftd.client.brokers.batches import Steps, run_steps
+from raftd.client.brokers.batches import Steps, require, run_steps
 from raftd.client.brokers.follow_ups import persist
-from raftd.client.brokers.result_store import ResultStore
+from raftd.client.brokers.result_store import EVICTED_MARK, ResultStore
 from raftd.client.brokers.store_names import to_nested_name
+from raftd.client.calls.base import Call
+from raftd.limits import MAX_SET_NAME_LENGTH
+from raftd.schema.tube_purposes import describe_dropped_set
 
 log = logging.getLogger("raftd.celery")
 
@@ -34,13 +39,27 @@ DEFAULT_NAMESPACE = "celery"
 #: Seconds for which an ended chord ignores redelivered tasks.
 _ENDED_S = 3_600
 _ENDED = b""
+#: A size that no chord reaches.
+_UNKNOWN_SIZE = 1 << 62
+#: The part of a chord's key that names its set. The cluster derives the same name from the puts of
+#: released workers.
+_SET_NAME = re.compile("chord-unlock-[^ ;]*")
+
+
+#: The results of some reads, the size of the header if it is known, and the mark if there is one.
+_Progress = tuple[list[Any], int | None, str | None]
 
 
 class ChordCompletion(NamedTuple):
-    """The outcomes of all members, and the idempotency key for the callback."""
+    """The outcomes of all members, the idempotency key for the callback, and the stored header.
+
+    If the chord's set has been dropped, `lacked` is its mark, and there are no outcomes.
+    """
 
     outcomes: list[bytes]
-    key: str
+    key: str = ""
+    header: bytes | None = None
+    lacked: str | None = None
 
 
 def _to_store_name(namespace: str, part: str) -> str:
@@ -60,69 +79,124 @@ class ChordState:
         self._size_key, self._header_key, self._claim_key = (
             f"{key} {name}" for name in ("size", "header", "claim")
         )
-        self._ttl_s = ttl_s
+        self._key, self._ttl_s = key, ttl_s
+        self._set_name = (_SET_NAME.findall(key) or [key])[0][:MAX_SET_NAME_LENGTH]
+        # If the name of a tube is a digest, its values form a separate set with the same name.
+        stores = self._added, self._members, self._values
+        self._marked = list({store.mark_tube: store for store in stores}.values())
 
     def restart(self) -> None:
-        """Let a chord that has ended run again. A frozen signature keeps its group id."""
-        if self._values.get(self._claim_key) == _ENDED:
+        """Let a chord run again. A frozen signature keeps its group id."""
+        claim, link, *marks = self._values.call_all(
+            self._values.read(self._claim_key),
+            self._values.links.read(self._key),
+            *self._read_marks(),
+        )
+        if claim == _ENDED or any(mark is not None for mark in marks):
             self._remove()
-            self._values.delete(self._claim_key)
+            unmarking = (store.deleting_mark(self._set_name) for store in self._marked)
+            run_steps(self.client, self._values.deleting(self._claim_key), *unmarking)
+        elif link is not None:
+            self._values.delete(self._key)
+        if EVICTED_MARK in marks:  # that record cannot be removed; see `_find_mark`
+            self.set_size(_UNKNOWN_SIZE)
 
     def set_size(self, size: int) -> None:
         """Record the size of the header. Celery knows it only when it sends the last member."""
-        self._values.set(self._size_key, b"%d" % size, self._ttl_s, is_pinned=True)
+        self._values.set(self._size_key, b"%d" % size, self._ttl_s, set_name=self._set_name)
 
     def extend(self, member: str) -> None:
         """Record a member that a running member has added."""
-        self._added.add(member, b"", self._ttl_s, is_pinned=True)
+        self._added.add(member, b"", self._ttl_s, set_name=self._set_name)
 
     def set_header(self, header: bytes) -> None:
-        self._values.set(self._header_key, header, self._ttl_s, is_pinned=True)
-
-    def get_header(self) -> bytes | None:
-        return self._values.get(self._header_key)
+        self._values.set(self._header_key, header, self._ttl_s, set_name=self._set_name)
 
     def recording(self, member: str, outcome: bytes, is_success: bool) -> Steps[bool]:
         """Record the outcome of a member. Return whether the member must call `complete`."""
-        is_new = yield from self._members.adding(member, outcome, self._ttl_s, is_pinned=True)
+        name = self._set_name
+        is_new = yield from self._members.adding(member, outcome, self._ttl_s, set_name=name)
         if not is_new and is_success:  # an earlier attempt may have failed
-            self._members.set(member, outcome, self._ttl_s, is_pinned=True)
-        keys = self._size_key, self._claim_key
-        count, (size, claim) = yield from self._members.counting(self._values, *keys)
-        return claim is not None or (size is not None and count >= int(size))
+            self._members.set(member, outcome, self._ttl_s, set_name=name)
+        reads = self._members.read_count(), self._values.read(self._claim_key)
+        (count, claim), size, mark = yield from self._reading(*reads)
+        return claim is not None or mark is not None or (size is not None and count >= size)
 
     def complete(self, member: str) -> ChordCompletion | None:
-        """Claim the chord if it is complete. Return None unless `member` must send the callback."""
+        """Claim the chord if it is complete or dropped. Return None unless `member` must end it."""
         # Count first: a member extends the chord before it finishes.
-        counting = self._members.counting(self._values, self._size_key)
-        ((count, (size,)),) = run_steps(self.client, counting)
-        if size is not None and count >= int(size) and count >= int(size) + self._added.count():
-            own_claim = f"{self._members.create_idempotency_key()} {member}".encode()
-            self._values.add(self._claim_key, own_claim, self._ttl_s, is_pinned=True)
-        elif size is not None:
+        (count, added), size, mark = self._read(
+            self._members.read_count(), self._added.read_count()
+        )
+        if mark is not None:
+            return self._claim_failure(member, mark)
+        if size is not None and count < size + added:
             return None
+        if size is not None:
+            self._claim(member, self._set_name)
+        key = self._find_claim(member)
+        outcomes = [] if key is None else self._members.values(count)
+        # The set can have been dropped during each of these steps.
+        (header,), _, mark = self._read(self._values.read(self._header_key))
+        if mark is not None:
+            return self._claim_failure(member, mark)
+        # Another attempt of this member may have ended the chord in the meantime.
+        if key is None or len(outcomes) != count:
+            return None
+        return ChordCompletion(outcomes, key, header)
+
+    def end(self, was_dropped: bool) -> None:
+        """Record that the callback has been sent or has failed."""
+        if was_dropped:  # members can still be running, and must not fail the chord again
+            self._values.set(self._claim_key, _ENDED, self._ttl_s, set_name=self._failure_set_name)
+        else:  # the record can be evicted. Without the size, no member can claim the chord again.
+            self._values.delete(self._size_key)
+            self._values.set(self._claim_key, _ENDED, _ENDED_S)
+        self._remove()
+
+    @property
+    def _failure_set_name(self) -> str:
+        """The set of the claim on a dropped chord. It is small, so it is among the last to go."""
+        return f"failed {self._set_name}"[:MAX_SET_NAME_LENGTH]
+
+    def _claim(self, member: str, set_name: str) -> None:
+        claim = f"{self._members.create_idempotency_key()} {member}".encode()
+        self._values.add(self._claim_key, claim, self._ttl_s, set_name=set_name)
+
+    def _claim_failure(self, member: str, mark: str) -> ChordCompletion | None:
+        self._claim(member, self._failure_set_name)
+        return None if self._find_claim(member) is None else ChordCompletion([], lacked=mark)
+
+    def _find_claim(self, member: str) -> str | None:
+        """Return the idempotency key of the claim, or None unless `member` has made it."""
         claim = self._values.get(self._claim_key)
         if claim == _ENDED:
             self._remove()
         key, _, claimant = (claim or b"").decode().partition(" ")
-        if claimant != member:
-            return None
-        outcomes = self._members.values(count)
-        # Another attempt of this member may have ended the chord in the meantime.
-        return ChordCompletion(outcomes, key) if len(outcomes) == count else None
+        return key if claimant == member else None
 
-    def end(self) -> None:
-        """Record that the callback has been sent or has failed."""
-        # The mark can be evicted. Without the size, no member can claim the chord again.
-        self._values.delete(self._size_key)
-        self._values.set(self._claim_key, _ENDED, _ENDED_S)
-        self._remove()
+    def _read_marks(self) -> list[Call[str | None]]:
+        return [store.read_mark(self._set_name) for store in self._marked]
+
+    def _read(self, *reads: Call[Any]) -> _Progress:
+        return cast(_Progress, run_steps(self.client, self._reading(*reads))[0])
+
+    def _reading(self, *reads: Call[Any]) -> Steps[_Progress]:
+        """Perform `reads`, and then read the size and the mark, in one round trip."""
+        results = yield from require(*reads, self._values.read(self._size_key), *self._read_marks())
+        size, *marks = results[len(reads) :]
+        return results[: len(reads)], size and int(size), _find_mark(marks, size is not None)
 
     def _remove(self) -> None:
-        self._values.delete(self._size_key)
-        self._values.delete(self._header_key)
+        run_steps(self.client, self._values.deleting(self._size_key, self._header_key, self._key))
         self._members.clear()
         self._added.clear()
+
+
+def _find_mark(marks: list[str | None], has_size: bool) -> str | None:
+    """Return the mark of a dropped chord. With a size, an evicted mark is of an earlier run."""
+    ignored = (None, EVICTED_MARK) if has_size else (None,)
+    return next((mark for mark in marks if mark not in ignored), None)
 
 
 class FinishedMember:
@@ -144,35 +218,35 @@ class FinishedMember:
         steps = self._chord.recording(self._name, self._outcome, self._is_success)
         self._may_be_last = yield from steps
 
-    def finish(self) -> bool:
-        """Record the outcome if necessary, and send the callback if this member is the last.
-
-        Return whether this has ended the chord.
-        """
+    def finish(self) -> None:
+        """Record the outcome if necessary, and end the chord if this member is the last."""
         chord = self._chord
         if self._may_be_last is None:
             persist(chord.client, lambda: run_steps(chord.client, self.recording()))
         if not self._may_be_last:
-            return False
+            return
         completion = persist(chord.client, partial(chord.complete, self._name))
-        return completion is not None and _end(self._backend, chord, self._request, completion)
+        if completion is not None and _conclude(self._backend, self._request, completion):
+            persist(chord.client, partial(chord.end, completion.lacked is not None))
 
 
-def _end(backend: Backend, chord: ChordState, request: Any, completion: ChordCompletion) -> bool:
+def _conclude(backend: Backend, request: Any, completion: ChordCompletion) -> bool:
     """Send the callback, or fail the chord. Return whether the chord has ended."""
     callback = maybe_signature(request.chord, app=backend.app)
-    header, outcomes = persist(chord.client, chord.get_header), completion.outcomes
+    outcomes, key, header, lacked = completion
     try:
+        if lacked is not None:
+            what = f"the results of chord {request.group}"
+            raise exceptions.ChordError(describe_dropped_set(what, lacked))
         results = _unpack(backend, outcomes) if header is None else _join(backend, header, outcomes)
-    except Exception as error:  # a member has raised it
+    except Exception as error:  # a member can have raised it
         _fail(backend, request.group, callback, error, "Join error")
-    else:
-        try:
-            callback.apply_async([results], raftd_key=completion.key)
-        except Exception as error:  # for example, the results cannot be serialized
-            _fail(backend, request.group, callback, error, "Callback error")
-            return False  # the member's job is buried. A kick sends the callback again.
-    persist(chord.client, chord.end)
+        return True
+    try:
+        callback.apply_async([results], raftd_key=key)
+    except Exception as error:  # for example, the results cannot be serialized
+        _fail(backend, request.group, callback, error, "Callback error")
+        return False  # the member's job is buried. A kick sends the callback again.
     return True
 
 

@@ -1,79 +1,83 @@
 """The results that depend on a task's job, and their states if the job ends without a result.
 
-The sender of a task links these results to the job (`raftd/client/brokers/result_links.py`). The
-results that follow a chord are linked to its header, and the header is linked to its members.
+The put of a task names these results in its notices (`raftd/client/brokers/result_links.py`): its
+own, the last of its chain, and the headers of its chords. The results that follow a chord are
+linked to its header.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from celery import exceptions, states
 from celery.result import ResultSet
-from celery.signals import after_task_publish
+from celery.signals import before_task_publish
 
 from raftd.client.brokers.result_links import Ending
 
 
 class SentTask(NamedTuple):
-    """A task that is being sent."""
+    """A task that is about to be sent."""
 
     id: str
-    #: Receives the ids of the results that depend on the task, its own first, and the id of the
-    #: group to which the task or its chain belongs.
-    on_sent: Callable[[list[str], str | None], None]
-
-
-@dataclass
-class LazyHeader:
-    """The header of a chord whose members come from a generator, as far as they have been sent."""
-
-    keys: list[str] = field(default_factory=list)
-    #: Known only when the last member is about to be sent.
-    size: int | None = None
+    #: Receives the ids of the results that depend on the task, its own first, and the group ids of
+    #: the chords that wait for it.
+    on_send: Callable[[list[str], list[str]], None]
 
 
 sent_task: ContextVar[SentTask | None] = ContextVar("raftd_sent_task", default=None)
 
 
-def _task_sent(body: Any, headers: dict[str, Any], **options: Any) -> None:
+def _sending_began(body: Any, headers: dict[str, Any], **options: Any) -> None:
     task = sent_task.get()
-    is_protocol_1 = isinstance(body, dict)
-    fields = body if is_protocol_1 else headers
+    fields, workflow = (body, body) if isinstance(body, dict) else (headers, body[2])  # protocol 1
     if task is None or task.id != fields.get("id"):
         return
     sent_task.set(None)
-    if chain := not is_protocol_1 and body[2].get("chain"):  # in reverse order
-        task.on_sent([task.id, *find_last_ids(chain[0])], _find_options(chain[0]).get("group_id"))
-    else:
-        task.on_sent([task.id], fields.get("group"))
+    own = {"group_id": fields.get("group"), "chord": workflow.get("chord")}
+    signature = {"options": {**own, "chain": workflow.get("chain")}}
+    group_ids = dict.fromkeys(_find_chord_ids(signature))
+    task.on_send([task.id, *find_last_ids(signature)], list(group_ids))
 
 
-after_task_publish.connect(_task_sent)
+before_task_publish.connect(_sending_began)
 
 
 def _find_options(signature: dict[str, Any]) -> dict[str, Any]:
     return signature.get("options") or {}
 
 
+def _find_last_steps(signature: dict[str, Any]) -> list[dict[str, Any]] | None:
+    """Return the signatures with which a workflow ends, or None if it is a single task."""
+    kind = signature.get("subtask_type")
+    if chain := _find_options(signature).get("chain"):  # in reverse order
+        return list(chain[:1])
+    if kind == "chord":
+        return [signature["kwargs"].get("body") or {}]
+    if kind in ("chain", "group"):
+        return list(signature["kwargs"]["tasks"])[-1 if kind == "chain" else 0 :]
+    return None
+
+
 def find_last_ids(signature: dict[str, Any]) -> Iterator[str]:
     """Yield the ids of the tasks with which a frozen workflow ends."""
-    options, kind = _find_options(signature), signature.get("subtask_type")
-    if options.get("chain"):
-        steps = options["chain"][:1]
-    elif kind == "chord":
-        steps = [signature["kwargs"].get("body") or {}]
-    elif kind in ("chain", "group"):
-        steps = list(signature["kwargs"]["tasks"])[-1 if kind == "chain" else 0 :]
-    else:
-        steps = []
-        if options.get("task_id"):
-            yield options["task_id"]
-    for step in steps:
+    steps = _find_last_steps(signature)
+    if steps is None and (id := _find_options(signature).get("task_id")):
+        yield id
+    for step in steps or ():
         yield from find_last_ids(step)
+
+
+def _find_chord_ids(signature: dict[str, Any]) -> Iterator[str]:
+    """Yield the group ids of the chords that wait for the end of a workflow, innermost first."""
+    options = _find_options(signature)
+    if options.get("chord") and options.get("group_id"):
+        yield options["group_id"]
+        yield from _find_chord_ids(options["chord"])
+    for step in (_find_last_steps(signature) or ())[:1]:  # the tasks of a group share their chord
+        yield from _find_chord_ids(step)
 
 
 def flatten(results: Iterable[Any]) -> Iterator[Any]:

@@ -29,8 +29,9 @@ from raftd.client import (
 )
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import current_attempt, mark_retry, persist, publish
-from raftd.client.brokers.pipeline import SentJob, find_pipeline
+from raftd.client.brokers.pipeline import find_pipeline
 from raftd.client.brokers.reports import STARTED, AttemptReport, delete_reported
+from raftd.client.brokers.result_links import next_task, request_notices
 from raftd.client.brokers.store_names import to_key_prefix
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
@@ -95,8 +96,6 @@ class Channel(virtual.Channel):
     queue_order_strategy = "priority"
     #: Whether priority 0 runs first, as with Redis.
     reverse_priority = False
-    #: The job of the last published message, if it has exactly one.
-    last_put: SentJob | None = None
 
     def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
@@ -152,7 +151,6 @@ class Channel(virtual.Channel):
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any
     ) -> None:
-        self.last_put = None
         if exchange in event_exchanges and self._client.last_error:
             return  # monitoring events must not block the worker while no node is reachable
         self._inplace_augment_message(message, exchange, routing_key)
@@ -176,13 +174,17 @@ class Channel(virtual.Channel):
         job_options["only_existing"] = bool(exchange) or is_rpc_result(message, routing_key)
         is_retry = "task" in message["headers"] and bool(message["headers"].get("retries"))
 
+        task_id, results = next_task.get() or (None, None)
+        if len(tubes) > 1 or task_id != message["properties"].get("correlation_id"):
+            results = None
+
         def to_key(tube: str) -> str:
             return prefix + blake2b(f"{key} {tube}".encode(), digest_size=16).hexdigest()
 
         def put(tubes: list[str], suffix: str = "") -> int | None:
             tube, *copy_to = tubes
             put_key = to_key(tube + suffix)
-            with mark_retry(is_retry):
+            with mark_retry(is_retry), request_notices(client, results):
                 id = publish(client, tube, body, copy_to=copy_to, key=put_key, **job_options)
             if self._find_outdated(exchange):
                 # The put may have reached a restored cluster, which skipped the missing queues.
@@ -195,17 +197,16 @@ class Channel(virtual.Channel):
 
         pipeline, headers = find_pipeline(), message["headers"]
         if len(tubes) == 1 and pipeline is not None and pipeline.expects(headers):
-            repeat = partial(put, tubes)
-            self.last_put = pipeline.publish(
-                client, headers["id"], tubes[0], body, repeat, key=to_key(tubes[0]), **job_options
-            )
+            repeat, put_key = partial(put, tubes), to_key(tubes[0])
+            with request_notices(client, results):
+                pipeline.publish(
+                    client, headers["id"], tubes[0], body, repeat, key=put_key, **job_options
+                )
             return
         for start in range(0, len(tubes), step):
             id = put(tubes[start : start + step])
-            if id is not None and len(tubes) == 1:
-                self.last_put = SentJob(id, job_options["run_at"])
-                if is_retry and (attempt := current_attempt.get()):
-                    attempt.retry_id = id
+            if id and len(tubes) == 1 and is_retry and (attempt := current_attempt.get()):
+                attempt.retry_id = id
 
     def _route(self, exchange: str, routing_key: str) -> list[str | None]:
         """Return the queues that receive a message."""

@@ -22,12 +22,12 @@ def wait_for_states(queue: Client, tube: str, *states: str) -> None:
     wait_for(lambda: sorted(job.state for job in queue.find(tube)) == sorted(states), 30)
 
 
-def record_puts(monkeypatch):
-    """Return a list that receives each put of the clients in this process."""
+def record_puts(monkeypatch, kind=operations.Put):
+    """Return a list that receives each put, or other `kind`, of the clients in this process."""
     puts, submit = [], Core.submit
 
     def record(core, operation, *arguments):
-        if isinstance(operation, operations.Put):
+        if isinstance(operation, kind):
             puts.append(operation)
         submit(core, operation, *arguments)
 

@@ -103,7 +103,7 @@ def test_unread_results_evict_only_unpinned_values(tmp_path):
         with Client(url(cluster)) as queue:
             store = ResultStore(queue, "celery")
             for key in ("running", "finished"):
-                store.set(key, b"STARTED", 600, is_pinned=True)
+                store.set(key, b"STARTED", 600, is_final=False)
             store.set("finished", b"SUCCESS", 600)
             for number in range(5_000):
                 store.set(str(number), bytes(200), 600)

@@ -23,7 +23,7 @@ from raftd.client.brokers.pipeline import find_pipeline, open_pipeline  # noqa: 
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
 from raftd.client.core.core import Core  # noqa: E402
 from raftd.schema import replies as r  # noqa: E402
-from raftd.schema.operations import Put  # noqa: E402
+from raftd.schema.operations import Put, SetValue  # noqa: E402
 from raftd.testing.local_cluster import LocalCluster, wait_for  # noqa: E402
 from tests.client.harness import record_puts, reject_operations, url  # noqa: E402
 from tests.frameworks.harness import evict_values  # noqa: E402
@@ -54,10 +54,6 @@ def take_requests(app):
     return requests
 
 
-def without_links(puts):
-    return [put for put in puts if not (put.unique and put.unique.key.startswith("link "))]
-
-
 def start_chord(app, size, body=None):
     header = celery.group([app.signature("member", [n]) for n in range(size)], app=app)
     result = celery.chord(header, body or app.signature("callback"), app=app).delay()
@@ -79,13 +75,19 @@ def count_waits(action):
     return single.call_count + batch.call_count
 
 
-def test_result_and_chord_member_need_two_round_trips(app):
+def test_chord_member_needs_two_round_trips_and_a_result_one(app):
     _, (first, second, _) = start_chord(app, 3)
     second.chord = None
-    assert [count_waits(partial(finish, app, request)) for request in (first, second)] == [2, 2]
+    assert [count_waits(partial(finish, app, request)) for request in (first, second)] == [2, 1]
 
 
-def test_members_of_a_header_do_not_wait_for_each_other(app, raftd):
+def test_last_member_of_a_chord_shares_its_round_trips(app):
+    _, (first, last) = start_chord(app, 2)
+    finish(app, first)
+    assert count_waits(partial(finish, app, last)) <= 16
+
+
+def test_members_of_a_header_do_not_wait_for_each_other(app):
     def send(size):
         celery.chord([app.signature("member")] * size, app.signature("callback"), app=app).delay()
 
@@ -94,8 +96,6 @@ def test_members_of_a_header_do_not_wait_for_each_other(app, raftd):
     take_requests(app)
     _, requests = start_chord(app, 150)
     assert [request.args for request in requests] == [[number] for number in range(150)]
-    links = [f"link celery-task-meta-{request.id}" for request in requests]
-    assert all(raftd.peek(tube="results;celery", unique=link) for link in links)
 
 
 def reject_member(monkeypatch, app, number, replies):
@@ -152,7 +152,7 @@ def test_later_task_does_not_use_the_pipeline_of_a_failed_sender():
 def test_members_of_a_group_are_checked_together(app, raftd):
     members = [app.signature("member", [number]) for number in range(100)]
     result = celery.chord(members, app.signature("callback"), app=app).delay()
-    assert count_waits(result.parent.maybe_throw) == 3
+    assert count_waits(result.parent.maybe_throw) == 2
     raftd.cancel(raftd.peek_next(app.conf.task_default_queue, "ready").id)
     with pytest.raises(celery.exceptions.TaskRevokedError):
         result.parent.maybe_throw()
@@ -162,25 +162,6 @@ def test_slow_check_is_followed_by_a_longer_pause(monkeypatch):
     monkeypatch.setattr(result_store, "monotonic", lambda: 100)
     planned = [result_store._plan_check(began_s, 0.5) for began_s in (100, 99.75, 70)]
     assert planned == [100.5, 101, 105]
-
-
-def refuse_wait(core, job, now_s, until_s, deadline_s, done):
-    done(Refused("the cluster has an older feature level"))
-
-
-def test_success_wakes_readers_that_an_earlier_try_has_left_waiting(app, raftd):
-    id = str(uuid4())
-    signal = {"tube": "results;celery", "unique": f"signal celery-task-meta-{id}"}
-    with pytest.raises(celery.exceptions.TimeoutError), patch.object(Core, "wait", refuse_wait):
-        app.AsyncResult(id).get(timeout=0.2)
-    assert raftd.peek(**signal)
-    with (
-        patch.object(result_store.ResultStore, "announcing", side_effect=Killed),
-        pytest.raises(Killed),
-    ):
-        app.backend.mark_as_done(id, 1)
-    app.backend.mark_as_done(id, 2)
-    assert (raftd.peek(**signal), app.AsyncResult(id).result) == (None, 1)
 
 
 def test_states_results_and_tracebacks_are_stored(app):
@@ -244,7 +225,7 @@ def test_redelivered_members_count_once(app, raftd):
     assert not [tube for tube in raftd.tubes() if first.group in tube.tube]
 
 
-@pytest.mark.parametrize("step", ["get_header", "end", "_remove"])
+@pytest.mark.parametrize("step", ["_find_claim", "end", "_remove"])
 @pytest.mark.parametrize("tasks", [1, 2])
 def test_callback_is_sent_once_if_the_last_worker_is_killed(app, step, tasks):
     group = celery.group([app.signature("callback") for _ in range(tasks)], app=app)
@@ -326,26 +307,24 @@ def test_chord_waits_for_added_members(app):
     assert [request.args for request in take_requests(app)] == [[[0, 1]]]
 
 
-def test_only_values_of_unfinished_work_are_pinned(app, monkeypatch):
-    puts = record_puts(monkeypatch)
+def test_only_values_of_unfinished_chords_are_pinned(app, monkeypatch):
+    values = record_puts(monkeypatch, SetValue)
     _, (member,) = start_chord(app, 1)
     app.backend.mark_as_started(member.id)
     app.backend.add_to_chord(member.group, app.AsyncResult("extra"))
     finish(app, member, Context(vars(member), id="extra", args=[1]))
-    pins = [
-        (put.unique.key.split()[-1], put.is_pinned) for put in without_links(puts) if put.unique
-    ]
-    assert pins == [
-        ("size", True),
-        (f"celery-task-meta-{member.id}", True),
-        ("extra", True),
-        (f"celery-task-meta-{member.id}", False),  # finds the earlier state
-        ("0", True),
-        (f"celery-task-meta-{member.id}", False),
-        ("celery-task-meta-extra", False),
-        ("0", True),
-        ("claim", True),
-        ("claim", False),
+    chord, task = f"chord-unlock-{member.group}", f"celery-task-meta-{member.id}"
+    assert [(value.key.split()[-1], value.set_name, value.is_final) for value in values[1:]] == [
+        ("size", chord, False),
+        (task, "", False),
+        ("extra", chord, False),
+        (task, "", True),  # finds the earlier state
+        ("0", chord, False),
+        (task, "", True),
+        ("celery-task-meta-extra", "", True),
+        ("0", chord, False),
+        ("claim", chord, False),
+        ("claim", "", True),
     ]
 
 
@@ -384,17 +363,17 @@ def test_only_puts_of_workers_are_follow_ups(app, monkeypatch):
     app.send_task("producer")
     monkeypatch.setattr(celery_worker_created, "is_set", lambda: True)
     app.send_task("errback")
-    assert [put.is_follow_up for put in without_links(puts)] == [False, True, False, True]
+    assert [put.is_follow_up for put in puts] == [False, True, False, True]
 
 
 @pytest.mark.parametrize("prefix", ["", "not:a:tube:name"])
 def test_namespace_contains_all_values(app, monkeypatch, prefix):
     app.conf.result_backend_transport_options = {"namespace": "shop", "global_keyprefix": prefix}
-    puts = record_puts(monkeypatch)
+    puts = record_puts(monkeypatch, SetValue)
     _, requests = start_chord(app, 2)
     finish(app, *requests)
     assert [request.args for request in take_requests(app)] == [[[0, 1]]]
-    values, members = sorted({put.tube for put in puts if put.unique})
+    values, members = sorted({put.tube for put in puts})
     assert (values, members[:13]) == ("results;shop", "results;shop;")
 
 
@@ -407,7 +386,7 @@ def test_invalid_namespace_is_rejected(app, namespace):
 
 def test_expiration_time_can_be_text(app, monkeypatch):
     app.conf.result_expires = "3600"
-    puts = record_puts(monkeypatch)
+    puts = record_puts(monkeypatch, SetValue)
     app.backend.mark_as_done("text", 1)
     assert [put.ttl_ms for put in puts] == [3_600_000]
 
@@ -453,7 +432,7 @@ def test_worker_fails_the_chord_of_a_task_whose_job_is_already_dead(app, monkeyp
 
 def test_group_checks_its_timeout_between_batches_of_members(app, monkeypatch):
     group = app.GroupResult("large", [app.AsyncResult(f"large-{n}") for n in range(1_000)])
-    puts = record_puts(monkeypatch)
+    puts = record_puts(monkeypatch, Put | SetValue)
     with (
         patch.object(Core, "read", autospec=True, side_effect=Core.read) as read,
         pytest.raises(celery.exceptions.TimeoutError),

@@ -17,7 +17,6 @@ from dramatiq.results import ResultFailure, ResultMissing, Results  # noqa: E402
 import raftd.dramatiq as raftd_dramatiq  # noqa: E402
 import raftd.taskiq as raftd_taskiq  # noqa: E402
 from raftd.client import RaftdError  # noqa: E402
-from raftd.testing.local_cluster import wait_for  # noqa: E402
 from tests.client.harness import record_puts  # noqa: E402
 
 WAIT_S = 20
@@ -144,22 +143,32 @@ def test_group_returns_the_errors_of_its_cancelled_members(app, raftd, tube):
     assert (type(first), second) == (TaskRevokedError, 1)
 
 
-def test_link_is_removed_with_the_result(app, raftd, tube):
-    def count_values():
-        return getattr(raftd.stats(f"results;{tube}"), "delayed", 0)
-
+def test_notice_is_removed_with_the_result(app, raftd, tube):
     app.send_task("task", ignore_result=True)
     result = app.send_task("task")
-    wait_for(lambda: count_values() == 1, WAIT_S, "the link")
+    assert raftd.stats(f"results;{tube}") is None
+    raftd.clear(tube, "ready")
+    assert raftd.stats(f"results;{tube}").delayed == 1
     app.backend.mark_as_done(result.id, 1)
-    wait_for(lambda: count_values() == 1, WAIT_S, "the removal of the link")
+    assert raftd.stats(f"results;{tube}").delayed == 1
 
 
-def test_job_in_another_cluster_is_not_linked(app, tube, monkeypatch):
+def test_workflow_is_pending_when_it_is_sent_again(app, raftd, tube):
+    for create, _ in (WORKFLOWS["chain"], WORKFLOWS["chord to chain"]):
+        workflow = create(app.signature)
+        id = workflow.freeze().id
+        workflow.delay()
+        raftd.clear(tube, "ready")
+        assert app.AsyncResult(id).ready()
+        workflow.delay()
+        assert app.AsyncResult(id).state == "PENDING"
+
+
+def test_job_in_another_cluster_has_no_notices(app, tube, monkeypatch):
     monkeypatch.setattr(app.backend, "url", "raftd://127.0.0.1:1")
     puts = record_puts(monkeypatch)
     app.send_task("task")
-    assert [put.tube for put in puts] == [tube]
+    assert [(put.tube, put.notices) for put in puts] == [(tube, None)]
 
 
 @pytest.mark.parametrize("end", [cancel, declare_dead])

@@ -1,4 +1,4 @@
-"""Test follow-ups and waits for evicted results in Dramatiq and Taskiq, and evicted signals."""
+"""Test follow-ups and waits for evicted results in Dramatiq and Taskiq."""
 
 from __future__ import annotations
 
@@ -13,9 +13,7 @@ taskiq = pytest.importorskip("taskiq", reason="requires pip install 'raftd[taski
 import raftd.dramatiq as raftd_dramatiq  # noqa: E402
 import raftd.taskiq as raftd_taskiq  # noqa: E402
 from raftd.client import ResultGone  # noqa: E402
-from raftd.client.brokers.result_store import ResultStore  # noqa: E402
-from raftd.schema import replies as r  # noqa: E402
-from tests.client.harness import record_puts, reject_operations  # noqa: E402
+from tests.client.harness import record_puts  # noqa: E402
 from tests.frameworks.harness import evict_values  # noqa: E402
 
 WAIT_S = 20
@@ -74,18 +72,3 @@ def test_taskiq_wait_for_an_evicted_result_fails(node_url, monkeypatch):
         asyncio.run(taskiq.AsyncTaskiqTask("id", backend).wait_result(timeout=WAIT_S))
     assert isinstance(raised.value.__cause__.__cause__, ResultGone)
     assert asyncio.run(backend.get_progress("id")) is None
-
-
-def test_reader_pauses_if_its_signals_are_evicted(raftd, monkeypatch):
-    signals = []
-
-    def evict(put):
-        signals.append(put)
-        return r.InsertedMany(1 << 40, 1, False)  # no such job exists
-
-    store = ResultStore(raftd, str(uuid4()))
-    store.set("a", b"started", None)  # the wait for a first value needs no signal
-    reject_operations(monkeypatch, evict)
-    assert store.wait("a", 0.5, lambda value: False) is None
-    assert 2 <= len(signals) <= 10
-    assert {put.is_pinned for put in signals} == {False}

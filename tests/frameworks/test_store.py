@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
@@ -11,10 +12,12 @@ import pytest
 from raftd.client import AsyncClient, Refused, TooLarge
 from raftd.client.brokers import result_store as store_module
 from raftd.client.brokers.result_store import AsyncResultStore, ResultStore
-from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import values as value_calls
+from raftd.client.core.core import Core
+from raftd.schema.tube_purposes import VALUE_DELAY_S, to_unique
 from raftd.testing.local_cluster import wait_for
 
-WAIT_S = 20  # less than the life of a signal
+WAIT_S = 20  # less than the time after which a reader reads again
 
 
 @pytest.fixture
@@ -58,7 +61,7 @@ def test_oversized_value_is_rejected(store):
 
 def test_replaced_values_are_listed(store):
     for key in "abca":
-        store.set(key, key.encode(), None, is_pinned=True)  # as the members of a chord are
+        store.set(key, key.encode(), None, set_name="chord")
     assert store.values(3) == [b"a", b"b", b"c"]
 
 
@@ -71,7 +74,7 @@ def test_readers_are_woken_by_each_change(store):
         store.set(*change, None)
         assert next(changes) == change
     assert list(changes) == []
-    assert store.count() == 2  # no signal is left
+    assert store.count() == 2
 
 
 def test_wait_ends_after_its_timeout(store, raftd):
@@ -80,19 +83,34 @@ def test_wait_ends_after_its_timeout(store, raftd):
     assert not raftd.core._job_waits.active
 
 
-def test_reader_outlasts_a_writer_that_fails_before_the_signal(store, monkeypatch):
-    monkeypatch.setattr(store_module, "_SIGNAL_S", 0.02)
-    store.set("a", b"started", None, is_pinned=True)
-    with ThreadPoolExecutor() as pool:
-        waited = pool.submit(store.wait, "a", WAIT_S, is_done)
-        wait_for(lambda: store.count() == 2, WAIT_S)
-        monkeypatch.setattr(store, "_remove", lambda unique: None)
-        store.set("a", b"done", None)
-        assert waited.result() == b"done"
+def test_reader_waits_for_a_change_without_reading_or_writing(store, raftd):
+    store.set("a", b"started", None, is_final=False)
+    with (
+        patch.object(Core, "submit", autospec=True) as submit,
+        patch.object(store_module, "_FIRST_SEARCH_S", WAIT_S),
+        patch.object(Core, "read", autospec=True, side_effect=Core.read) as read,
+    ):
+        assert store.wait("a", 0.5, is_done) is None
+    assert (read.call_count, submit.call_count) == (1, 0)
+
+
+@pytest.mark.parametrize("level", [9, 10])
+@pytest.mark.parametrize("key", ["a", "a" * 249, "a" * 300], ids=["short", "boundary", "long"])
+def test_writer_removes_the_signal_and_the_link_of_released_clients(
+    store, raftd, name, monkeypatch, key, level
+):
+    for kind in ("signal", "link"):
+        raftd.put_unique(f"results;{name}", b"", to_unique(key, kind), delay=VALUE_DELAY_S)
+    monkeypatch.setattr(raftd.core, "_level", level)
+    store.set(key, b"started", None, is_final=False)
+    assert raftd.peek(tube=f"results;{name}", unique=to_unique(key, "signal")) is None
+    assert store.count() == 2
+    store.set(key, b"done", None)
+    assert store.count() == 1
 
 
 @pytest.mark.parametrize("value", [b"", b"done", bytes(100_000)], ids=["empty", "small", "large"])
-def test_reader_waits_for_a_first_value_without_a_signal(store, raftd, value):
+def test_reader_waits_for_a_first_value(store, raftd, value):
     with ThreadPoolExecutor() as pool:
         waited = pool.submit(store.wait, "a", WAIT_S)
         wait_for(lambda: raftd.core._job_waits.active, WAIT_S)
@@ -103,32 +121,33 @@ def test_reader_waits_for_a_first_value_without_a_signal(store, raftd, value):
     assert store.count() == 2
 
 
-def test_reader_puts_a_signal_if_the_cluster_cannot_wait_for_values(store, raftd, monkeypatch):
+def test_reader_polls_if_the_cluster_cannot_wait_for_values(store, raftd, monkeypatch):
     store.get("a")  # connect
     monkeypatch.setattr(raftd.core, "_level", 8)
-    with ThreadPoolExecutor() as pool:
+    monkeypatch.setattr(store_module, "_FIRST_SEARCH_S", WAIT_S)
+    with (
+        ThreadPoolExecutor() as pool,
+        patch.object(Core, "read", autospec=True, side_effect=Core.read) as read,
+    ):
+        assert store.wait("a", 0.3) is None
+        assert 2 <= read.call_count <= 4
+        read.reset_mock()
         waited = pool.submit(store.wait, "a", WAIT_S)
-        wait_for(store.count, WAIT_S)
+        wait_for(lambda: read.call_count >= 2, WAIT_S)
         store.set("a", b"done", None)
         assert waited.result() == b"done"
 
 
 def test_wait_for_an_oversized_key_is_rejected(raftd):
     with pytest.raises(Refused, match="longer than 255"):
-        raftd._call(job_calls.wait_for_value("results;a", "a" * 256))
+        raftd._call(value_calls.wait_for_value("results;a", "a" * 256))
 
 
 def test_asyncio_store_has_the_same_values(node_url, store, name):
     async def run():
         async with AsyncClient(node_url) as client:
             other = AsyncResultStore(client, name)
-            assert await other.add("a", b"started", None)
-            assert await other.wait("a", 0, is_done) is None
-            waited = asyncio.create_task(other.wait("a", WAIT_S, is_done))
-            await asyncio.to_thread(wait_for, lambda: store.count() == 2, WAIT_S)
             await other.set("a", b"done", None)
-            assert await waited == store.get("a") == b"done"
-            await other.delete("a")
+            assert await other.get("a") == store.get("a") == b"done"
 
     asyncio.run(run())
-    assert store.count() == 0

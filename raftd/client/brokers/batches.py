@@ -9,11 +9,14 @@ from itertools import islice
 from math import inf
 from threading import TIMEOUT_MAX
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from raftd.client.calls.base import AwaitedJob, Call, T
 from raftd.client.drivers.thread import ThreadDriver
 from raftd.client.errors import CONNECTION_ERRORS, RaftdError, TimedOut
+
+if TYPE_CHECKING:
+    from raftd.client import AsyncClient
 
 #: Number of calls that are sent at a time. Other threads share the client's limit on requests.
 BATCH_SIZE = 64
@@ -48,6 +51,23 @@ def run_steps(client: ThreadDriver, *procedures: Steps[Any], until_s: float = in
     return results
 
 
+async def run_steps_async(client: AsyncClient, steps: Steps[T]) -> T:
+    """Run one procedure, and return its result."""
+
+    async def run(call: Call[Any]) -> Any:
+        try:
+            return await client._call(call)
+        except RaftdError as error:
+            return _to_rejection(call, error)
+
+    results = None
+    try:
+        while True:
+            results = [await run(call) for call in steps.send(results)]
+    except StopIteration as end:
+        return cast(T, end.value)
+
+
 def call_all(client: ThreadDriver, calls: Sequence[Call[Any]], until_s: float = inf) -> list[Any]:
     """Return the result or the rejection of each call.
 
@@ -73,11 +93,11 @@ def call_all(client: ThreadDriver, calls: Sequence[Call[Any]], until_s: float = 
             try:
                 results[index] = calls[index].parse(reply)
             except RaftdError as error:
-                results[index] = to_rejection(calls[index], error)
+                results[index] = _to_rejection(calls[index], error)
     return results
 
 
-def to_rejection(call: Call[Any], error: RaftdError) -> RaftdError:
+def _to_rejection(call: Call[Any], error: RaftdError) -> RaftdError:
     """Return the error of a call if it is the cluster's answer, and raise it otherwise."""
     is_pending = isinstance(call.operation, AwaitedJob) and isinstance(error, TimedOut)
     if isinstance(error, CONNECTION_ERRORS) and not is_pending:

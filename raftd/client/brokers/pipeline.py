@@ -11,8 +11,6 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
-from datetime import datetime
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
@@ -22,23 +20,10 @@ from raftd.client.brokers.follow_ups import current_attempt, mark_broker_puts, r
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls.base import Call
 from raftd.client.calls.tracing import trace_put
-from raftd.client.core.pending_requests import ignore
 from raftd.client.errors import RaftdError
 
 
-@dataclass
-class SentJob:
-    """The job of a published message, and the time at which it is due."""
-
-    #: None while the message is in a pipeline.
-    id: int | None
-    run_at: datetime | None
-    #: Receives the id of a message that leaves a pipeline.
-    on_stored: Callable[[int], None] = ignore
-
-
 class _PendingPut(NamedTuple):
-    job: SentJob
     call: Call[int]
     #: Contains the reply when it has arrived.
     reply: SimpleQueue[object]
@@ -69,17 +54,16 @@ class Pipeline:
         body: bytes,
         repeat: Callable[[], int | None],
         **options: Any,
-    ) -> SentJob:
+    ) -> None:
         """Start a put, which `repeat` repeats if it fails. Raises the error of an earlier put."""
         self.check(BATCH_SIZE - 1)
         with record_errors(), mark_broker_puts():
             call = trace_put(put_calls.put_one(tube, body, put_calls.PutOptions(**options)))
-        put = _PendingPut(SentJob(None, options["run_at"]), call, client._new_queue(), repeat)
+        put = _PendingPut(call, client._new_queue(), repeat)
         with client._lock:
             client._start_call(call, put.reply.put)
         self._pending.append(put)
         self._unsent.remove(task_id)
-        return put.job
 
     def check(self, max_pending: int) -> None:
         """Check the replies that have arrived, and wait until at most `max_pending` are left.
@@ -88,16 +72,16 @@ class Pipeline:
         stays pending, because kombu may try the current message again.
         """
         while self._pending and (len(self._pending) > max_pending or self._has_reply):
-            job, call, reply, repeat = self._pending[0]
+            call, reply, repeat = self._pending[0]
             is_first_check, self.has_failed = not self.has_failed, True
+            id = None
             if is_first_check:
                 with record_errors(), suppress(RaftdError):
-                    job.id = call.parse(reply.get())
-            job.id = job.id or repeat()
+                    id = call.parse(reply.get())
+            if id is None:
+                repeat()
             self.has_failed = False
             self._pending.popleft()
-            if job.id is not None:
-                job.on_stored(job.id)
 
     @property
     def _has_reply(self) -> bool:

@@ -1,42 +1,43 @@
 """Links from the keys of results to the jobs of their tasks.
 
-No worker stores a result if a task's job is declared dead, is cancelled or expires. The sender of a
-task therefore stores the job's id beside the result's key, so that a reader can ask the cluster for
-the job's outcome. A link can also list other keys, such as those of a chord's members. Readers
-store nothing, so a task that is kicked or replayed is pending again.
+No worker stores a result if a task's job is buried, dies, is cancelled or expires. The put of a
+task therefore names *notices*: in these cases, the cluster stores the job's id as a link beside the
+result's key, and a reader asks for that job's outcome. A task that is kicked or replayed is thus
+pending again. A link can also list other keys, such as that of a chord.
 
-Links are written and removed in the background, and can be evicted. Without a link, a reader only
-waits for the result.
+Senders of version 0.4 store a link for every task. Links can be evicted, and no notices are stored
+below feature level 10. Without a link, a reader only waits for the result.
 """
 
 from __future__ import annotations
 
 import json
-import logging
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftd.client.brokers.batches import Steps, run_steps, to_rejection
+from raftd.client.brokers.batches import Steps, run_steps, run_steps_async
 from raftd.client.brokers.follow_ups import mark_broker_puts
-from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
+from raftd.client.brokers.store_names import to_tube
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import puts as put_calls
+from raftd.client.calls import values as value_calls
 from raftd.client.calls.base import Call
 from raftd.client.core.pending_requests import ignore
 from raftd.client.drivers.base import Driver
-from raftd.client.errors import NotAuthorized, RaftdError
 from raftd.client.results import JobInfo, JobResult
 from raftd.client.url import parse_addresses
+from raftd.limits import MAX_NOTICES
+from raftd.schema.operations import Notices
+from raftd.schema.tube_purposes import to_unique
 from raftd.wire.client import JobFound
 
 if TYPE_CHECKING:
     from raftd.client import AsyncClient, Client
 
-log = logging.getLogger("raftd.client")
-
-#: Seconds for which a link is kept after its task is due.
+#: Seconds for which a list of keys is kept.
 _LINK_S = 86_400
 #: Seconds that a worker has to store a task's own error after it has buried the job.
 _BURIED_S = 10
@@ -46,8 +47,6 @@ _DESCRIPTIONS = {
     "expired": "has expired",
     "removed": "was removed",
 }
-#: The tubes in which this process is not allowed to store links.
-_forbidden: set[str] = set()
 
 
 class Ending(NamedTuple):
@@ -58,8 +57,38 @@ class Ending(NamedTuple):
     text: str
 
 
-def is_connected_to(client: Driver, url: str | None) -> bool:
-    """Return whether `url` names a node of the client's cluster, in which its job ids are valid."""
+class AwaitedResults(NamedTuple):
+    """The keys in the store `name` of the cluster at `url` whose values depend on a task.
+
+    Other tasks can have the same `shared_keys`.
+    """
+
+    url: str | None
+    name: str
+    keys: Sequence[str]
+    shared_keys: Sequence[str] = ()
+
+
+#: The id and the results of the task that Celery's backend has last announced to the transport.
+next_task: ContextVar[tuple[str, AwaitedResults] | None] = ContextVar("raftd_task", default=None)
+
+
+@contextmanager
+def request_notices(client: Driver, results: AwaitedResults | None) -> Iterator[None]:
+    """Add notices for `results` to the puts in the block, if they are in the client's cluster."""
+    notices = None
+    if results is not None and _is_connected_to(client, results.url):
+        shared = tuple(to_unique(key, "link") for key in results.shared_keys[: MAX_NOTICES // 2])
+        own = tuple(to_unique(key, "link") for key in results.keys[: MAX_NOTICES - len(shared)])
+        notices = Notices(to_tube(results.name), own, shared)
+    previous = put_calls.notices.set(notices)
+    try:
+        yield
+    finally:
+        put_calls.notices.reset(previous)
+
+
+def _is_connected_to(client: Driver, url: str | None) -> bool:
     with client._lock:
         known = {(target.host, target.port) for target in client.core.nodes.targets}
     return not known.isdisjoint(parse_addresses(url))
@@ -72,32 +101,13 @@ class ResultLinks:
         self._client = client
         self._tube = to_tube(name)
 
-    def set(self, key: str, target: int | list[str], delay_s: float = 0) -> None:
-        """Link a key to a job that is due after `delay_s`, or to the keys that it depends on."""
-        if self._tube in _forbidden:
-            return
-        body, ttl_s = json.dumps(target).encode(), min(_LINK_S + max(0, delay_s), NEVER_S)
-        unique = put_calls.check_unique(to_unique(key, "link"), replace=True)
-        options = put_calls.PutOptions(delay=NEVER_S, ttl=ttl_s, unique=unique, is_pinned=False)
+    def set(self, key: str, others: list[str]) -> None:
+        """Link a key to the keys that it depends on, in the background."""
+        body = json.dumps(others).encode()
         with mark_broker_puts():
-            call = put_calls.put_unique(self._tube, body, options)
+            call = value_calls.set_value(self._tube, to_unique(key, "link"), body, _LINK_S)
         with self._client._lock:
-            self._client._start_call(call, self._link_stored)
-
-    def _link_stored(self, reply: object) -> None:
-        if isinstance(reply, NotAuthorized) and self._tube not in _forbidden:
-            _forbidden.add(self._tube)
-            log.warning("cannot record the jobs of tasks in tube %s: %s", self._tube, reply)
-
-    def remove(self, key: str) -> None:
-        """Remove the link of a task that has stored its result."""
-
-        def link_found(reply: object) -> None:
-            if isinstance(reply, JobFound) and reply.job is not None:
-                self._client._start_call(job_calls.delete_many([reply.job.id])[0], ignore)
-
-        with self._client._lock:
-            self._client._start_call(self._read(key), link_found)
+            self._client._start_call(call, ignore)
 
     def find_endings(
         self, client: Client, keys: Sequence[str], until_s: float = inf
@@ -107,19 +117,14 @@ class ResultLinks:
 
     async def find_ending_async(self, client: AsyncClient, key: str) -> Ending | None:
         """Return the ending of one key. See `find_endings`."""
-        steps, results = self._search([key], frozenset()), None
-        try:
-            while True:
-                results = [await _call_async(client, call) for call in steps.send(results)]
-        except StopIteration as end:
-            return dict(end.value).get(key)
+        return (await run_steps_async(client, self._search([key], frozenset()))).get(key)
 
-    def _read(self, key: str) -> Call[Any]:
+    def read(self, key: str) -> Call[Any]:
         return job_calls.read_unique(self._tube, to_unique(key, "link"), _decode)
 
     def _search(self, keys: Sequence[str], visited: frozenset[str]) -> Steps[dict[str, Ending]]:
         """Return the endings by key."""
-        links = dict(zip(keys, (yield [self._read(key) for key in keys]), strict=True))
+        links = dict(zip(keys, (yield [self.read(key) for key in keys]), strict=True))
         ids = {key: link for key, link in links.items() if isinstance(link, int)}
         outcomes = yield [job_calls.wait(id, 0) for id in ids.values()]
         ended = {
@@ -141,13 +146,6 @@ class ResultLinks:
                 if causes := [found[member] for member in link if member in found]:
                     endings[key] = Ending("member", causes[0].text)
         return endings
-
-
-async def _call_async(client: AsyncClient, call: Call[Any]) -> Any:
-    try:
-        return await client._call(call)
-    except RaftdError as error:
-        return to_rejection(call, error)
 
 
 def _decode(reply: JobFound) -> object:

@@ -1,16 +1,11 @@
 """The store for the results of tasks (docs/frameworks.md: Results).
 
 A value is a job that never becomes ready. Its key is the job's unique key, and it expires with the
-job's time to live.
+job's time to live. A reader waits for a value, or for its next change, at its node, which needs no
+log entry. If the cluster's feature level is too low for that, the reader polls.
 
-A reader waits for a key's first value at its node, which needs no log entry. To wait for a later
-change, or below feature level 9, it puts a second unique job, the signal, reads the value again,
-and waits for the end of the signal. A writer stores the value, and then deletes the signal if there
-is one. Either the reader sees the value, or the writer sees the signal. If the writer fails between
-its two steps, the signal expires.
-
-The cluster evicts the oldest values and signals when it needs their memory, except for pinned
-values, which count as part of the queue. A wait for an evicted value raises ResultGone.
+The cluster evicts the oldest values when it needs their space. A wait for an evicted final value
+raises ResultGone. The members of a set are instead dropped together, which leaves a *mark*.
 
 A reader also follows the links in `result_links.py`, to learn of a value that will never be stored.
 
@@ -19,9 +14,7 @@ All methods are idempotent. Times are in seconds, and a `ttl` of None means no e
 
 from __future__ import annotations
 
-import asyncio
 import queue
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -32,28 +25,28 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from raftd.client.brokers.batches import BATCH_SIZE, Steps, require, run_steps
+from msgspec.structs import replace
+
+from raftd.client.brokers.batches import BATCH_SIZE, Steps, require, run_steps, run_steps_async
 from raftd.client.brokers.result_links import Ending, ResultLinks
-from raftd.client.brokers.store_names import NEVER_S, to_tube, to_unique
+from raftd.client.brokers.store_names import to_tube
 from raftd.client.calls import jobs as job_calls
-from raftd.client.calls import puts as put_calls
 from raftd.client.calls import tubes as tube_calls
+from raftd.client.calls import values as value_calls
 from raftd.client.calls.base import Call
-from raftd.client.core.pending_requests import ignore
-from raftd.client.errors import CONNECTION_ERRORS, NotFound, ResultGone, TimedOut
-from raftd.client.results import JobInfo, UniquePutResult
+from raftd.client.errors import CONNECTION_ERRORS, ResultGone
+from raftd.client.results import JobInfo
+from raftd.schema.replies import ValueSet
 from raftd.schema.search import Search
+from raftd.schema.tube_purposes import find_store, to_mark_key, to_unique
 from raftd.wire.client import JobFound, Waited
 from raftd.wire.client import JobInfo as JobMessage
 
 if TYPE_CHECKING:
     from raftd.client import AsyncClient, Client
 
-#: The time to live of a signal, after which its readers read the value again.
-_SIGNAL_S = 60
-#: Minimum time between a reader's signals for an unchanged value. At the memory limit, a signal can
-#: be evicted immediately.
-_MIN_SIGNAL_INTERVAL_S = 0.1
+#: Seconds between the reads of an unchanged value for which the cluster does not hold a wait.
+_POLL_S = 0.2
 #: The first and the longest interval in seconds at which a waiting reader follows links.
 _FIRST_SEARCH_S, _MAX_SEARCH_S = 0.05, 2.0
 #: Maximum number of links that a waiting reader follows at a time.
@@ -61,6 +54,9 @@ _SEARCHED_KEYS = 500
 #: A periodic check can read each member of a large chord, which would keep the cluster busy. The
 #: pause after a check is therefore a multiple of its duration, up to a limit for outages.
 _PAUSE_FACTOR, _MAX_PAUSE_S = 4, 5.0
+
+#: The replacement for a mark that has itself been evicted.
+EVICTED_MARK = ""
 
 IsFinal = Callable[[bytes], bool]
 
@@ -75,22 +71,23 @@ def _plan_check(began_s: float, interval_s: float) -> float:
     return now_s + max(interval_s, min(_PAUSE_FACTOR * (now_s - began_s), _MAX_PAUSE_S))
 
 
-def _signal(key: str) -> str:
-    return to_unique(key, "signal")
+def _setting(tube: str, key: str, value: bytes, ttl: float | None, **options: Any) -> Steps[bool]:
+    """Store a value with the `options` of `set_value`, and return whether the key had none."""
+    call = value_calls.set_value(tube, to_unique(key), value, ttl, **options)
+    (reply,) = yield from require(call)
+    if isinstance(reply, ValueSet):
+        return reply.is_new
+    # Below feature level 10, the writer removes what released readers and senders have stored.
+    if not options.get("set_name"):
+        kinds = ("signal", "link") if options.get("is_final", True) else ("signal",)
+        yield from _removing(tube, *(to_unique(key, kind) for kind in kinds))
+    return not reply.is_repeat
 
 
-def _put(
-    tube: str,
-    unique: str,
-    value: bytes,
-    ttl: float | None,
-    *,
-    replace: bool = False,
-    is_pinned: bool = False,
-) -> Call[UniquePutResult]:
-    key = put_calls.check_unique(unique, replace=replace)
-    options = put_calls.PutOptions(delay=NEVER_S, ttl=ttl, unique=key, is_pinned=is_pinned)
-    return put_calls.put_unique(tube, value, options)
+def _removing(tube: str, *uniques: str) -> Steps[None]:
+    jobs = yield from require(*(job_calls.peek_unique(tube, unique) for unique in uniques))
+    if ids := [job.id for job in jobs if job is not None]:
+        yield from require(*job_calls.delete_many(ids))
 
 
 def _get_value(job: JobInfo | JobMessage) -> bytes:
@@ -99,97 +96,98 @@ def _get_value(job: JobInfo | JobMessage) -> bytes:
     return job.body
 
 
+def _find_job(key: str, reply: JobFound) -> JobMessage | None:
+    if reply.job is None and reply.is_evicted:
+        raise ResultGone(
+            f"the result {key!r} is gone: the cluster has evicted it to free memory or disk space; "
+            "read results sooner, or raise the limits (see `raftd docs sizing limits`)"
+        )
+    return reply.job
+
+
 def _read(tube: str, key: str, raise_if_evicted: bool) -> Call[bytes | None]:
     def convert(reply: JobFound) -> bytes | None:
-        if reply.job is not None:
-            return _get_value(reply.job)
-        if reply.is_evicted and raise_if_evicted:
-            raise ResultGone(
-                f"the result {key!r} is gone: the cluster has evicted it to free memory; read "
-                "results sooner, or raise max_memory_bytes (see `raftd docs sizing memory`)"
-            )
-        return None
+        job = _find_job(key, reply) if raise_if_evicted else reply.job
+        return None if job is None else _get_value(job)
 
     return job_calls.read_unique(tube, to_unique(key), convert)
 
 
+def _to_mark(reply: JobFound) -> str | None:
+    if reply.job is None:
+        return EVICTED_MARK if reply.is_evicted else None
+    return reply.job.body.decode(errors="replace")
+
+
 class ResultStore:
-    """The values in the tube `results;NAME`."""
+    """The values in the tube `results;NAME`.
+
+    The methods that end in "ing" return steps, and `read` and its relatives return calls, so that
+    callers can share round trips (`batches.py`).
+    """
 
     def __init__(self, client: Client, name: str) -> None:
         self._client = client
         self._tube = to_tube(name)
+        #: The tube that has the marks of this store's sets.
+        self.mark_tube = find_store(self._tube)
         self.links = ResultLinks(client, name)
 
-    def set(self, key: str, value: bytes, ttl: float | None, *, is_pinned: bool = False) -> None:
-        """Store a value, and wake its readers."""
-        self._client._call(
-            _put(self._tube, to_unique(key), value, ttl, replace=True, is_pinned=is_pinned)
-        )
-        self._remove(_signal(key))
+    def set(self, key: str, value: bytes, ttl: float | None, **options: Any) -> None:
+        """Store a value. `options` are `is_final` and `set_name` (`operations.SetValue`)."""
+        run_steps(self._client, _setting(self._tube, key, value, ttl, **options))
 
-    def add(self, key: str, value: bytes, ttl: float | None, *, is_pinned: bool = False) -> bool:
-        """Store a value unless the key has one, and return whether it did. No reader is woken."""
-        return bool(run_steps(self._client, self.adding(key, value, ttl, is_pinned=is_pinned))[0])
+    def add(self, key: str, value: bytes, ttl: float | None, **options: Any) -> bool:
+        """Store a value unless the key has one, and return whether it had none."""
+        return bool(run_steps(self._client, self.adding(key, value, ttl, **options))[0])
 
-    def adding(
-        self, key: str, value: bytes, ttl: float | None, *, is_pinned: bool = False
-    ) -> Steps[bool]:
-        """Return the steps of `add`."""
-        call = _put(self._tube, to_unique(key), value, ttl, is_pinned=is_pinned)
-        (put,) = yield from require(call)
-        return bool(put.is_new)
-
-    def announcing(self, key: str) -> Steps[None]:
-        """Wake the readers of a final value that `add` has stored, and remove its link."""
-        uniques = _signal(key), to_unique(key, "link")
-        signal, link = yield from require(*(job_calls.peek_unique(self._tube, u) for u in uniques))
-        if signal is not None:
-            ids = [job.id for job in (signal, link) if job is not None]
-            yield from require(*job_calls.delete_many(ids))
-        elif link is not None:
-            with self._client._lock:
-                self._client._start_call(job_calls.delete_many([link.id])[0], ignore)
+    def adding(self, key: str, value: bytes, ttl: float | None, **options: Any) -> Steps[bool]:
+        return _setting(self._tube, key, value, ttl, if_absent=True, **options)
 
     def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
         return self._client._call(_read(self._tube, key, raise_if_evicted))
 
     def get_many(self, keys: Iterable[str], *, raise_if_evicted: bool = False) -> list[Any]:
-        return self._call_all([_read(self._tube, key, raise_if_evicted) for key in keys])
+        return self.call_all(*(_read(self._tube, key, raise_if_evicted) for key in keys))
 
-    def _call_all(self, calls: list[Call[Any]]) -> list[Any]:
+    def call_all(self, *calls: Call[Any]) -> list[Any]:
         return list(run_steps(self._client, require(*calls))[0])
 
+    def read(self, key: str) -> Call[bytes | None]:
+        return _read(self._tube, key, False)
+
+    def read_mark(self, set_name: str) -> Call[str | None]:
+        """Read the resource that a dropped set has lacked, or `EVICTED_MARK` if that is unknown."""
+        return job_calls.read_unique(self.mark_tube, to_mark_key(set_name), _to_mark)
+
+    def read_count(self) -> Call[int]:
+        """Read the number of values in a store that has no links."""
+        call: Call[Any] = tube_calls.stats(self._tube)
+        return replace(call, convert=lambda reply: getattr(call.convert(reply), "delayed", 0))
+
     def delete(self, key: str) -> None:
-        self._remove(to_unique(key))
+        """Remove a value and its link."""
+        run_steps(self._client, self.deleting(key))
+
+    def deleting(self, *keys: str) -> Steps[None]:
+        uniques = (to_unique(key, kind) for key in keys for kind in ("value", "link"))
+        return _removing(self._tube, *uniques)
+
+    def deleting_mark(self, set_name: str) -> Steps[None]:
+        return _removing(self.mark_tube, to_mark_key(set_name))
 
     def find_ending(self, key: str) -> Ending | None:
         return self.links.find_endings(self._client, [key]).get(key)
-
-    def delete_link(self, key: str) -> None:
-        self._remove(to_unique(key, "link"))
-
-    def _remove(self, unique: str) -> None:
-        if (job := self._client.peek(tube=self._tube, unique=unique)) is not None:
-            self._client.delete_many([job.id])
 
     def create_idempotency_key(self) -> str:
         """Return a new key for a put. The cluster evicts it last while this store has a value."""
         return f"{self._tube}/{uuid4().hex}"
 
     def count(self) -> int:
-        """Return the number of values in a store that has no waiting readers."""
-        stats = self._client.stats(self._tube)
-        return 0 if stats is None else stats.delayed
-
-    def counting(self, other: ResultStore, *keys: str) -> Steps[tuple[int, list[bytes | None]]]:
-        """Return `count()` and the values of `keys` in the store `other`, in one step."""
-        reads = [_read(other._tube, key, False) for key in keys]
-        stats, *values = yield from require(tube_calls.stats(self._tube), *reads)
-        return 0 if stats is None else stats.delayed, values
+        return self._client._call(self.read_count())
 
     def values(self, count: int) -> list[bytes]:
-        """Return the oldest `count` values of a store that has no waiting readers."""
+        """Return the oldest `count` values of a store that has no links."""
         first = self._client.peek_next(self._tube, "delayed")
         find = partial(job_calls.find, Search(self._tube))
         # A search scans all tubes, so try to skip the older jobs. If a value has been replaced, the
@@ -217,7 +215,7 @@ class ResultStore:
         keys: Iterable[str],
         timeout: float | None,
         is_final: IsFinal,
-        interval: float = _SIGNAL_S,
+        interval: float = inf,
         on_interval: Callable[[], object] | None = None,
     ) -> Iterator[tuple[str, bytes | Ending]]:
         """Yield each key with its value as it changes, until all are final or `timeout` expires.
@@ -246,7 +244,7 @@ class ResultStore:
 
 
 class _Watch:
-    """The keys that a reader waits for. A key is unread, needs a signal, or has a wait."""
+    """The keys that a reader waits for. A key is unread, is paused, or has a wait."""
 
     def __init__(
         self, store: ResultStore, keys: Iterable[str], is_final: IsFinal, until_s: float
@@ -257,25 +255,26 @@ class _Watch:
         #: The last value of each key that is not final yet.
         self.values: dict[str, bytes | None] = dict.fromkeys(keys)
         self._unread = deque(self.values)
-        self._new = set(self.values)  # the keys that have not been read
-        self._unsignalled: deque[str] = deque()
+        #: The id of each value when it was last read, or 0 if the key had none.
+        self._ids: dict[str, int] = {}
+        self._paused: list[str] = []  # the keys whose waits have ended without a change
+        self._resume_s = inf
         self._waits: dict[str, Callable[[Any], None]] = {}
         self._changed = self._client._new_queue()  # the keys whose waits have ended, with values
-        self._signal_s: dict[str, float] = {}  # the time of the last signal for an unchanged value
         self._search_interval_s = _FIRST_SEARCH_S
         self._search_s = monotonic() + _FIRST_SEARCH_S
 
     @property
     def is_waiting(self) -> bool:
         """Whether a value was not final when it was last read."""
-        return bool(self._unsignalled or self._waits)
+        return bool(self._paused or self._waits)
 
     def step(self, until_s: float) -> list[tuple[str, bytes | Ending]]:
         """Process one batch of keys, or wait for a change until `until_s`. Return the changes."""
-        is_idle = not (self._unread or self._unsignalled)
         changes: list[tuple[str, bytes | Ending]] = []
         with suppress(queue.Empty):
-            wait_s = max(0, min(until_s, self._search_s) - monotonic()) if is_idle else 0
+            next_s = min(until_s, self._search_s, self._resume_s)
+            wait_s = 0 if self._unread else max(0, next_s - monotonic())
             while True:
                 key, value = self._changed.get(timeout=wait_s)
                 if self._waits.pop(key, None) and not self._accept(key, value, changes):
@@ -284,27 +283,27 @@ class _Watch:
         if changes:
             return changes
         if self._unread:
-            return self._read(self._unread, needs_signals=False)
-        if self._unsignalled:
-            return self._read(self._unsignalled, needs_signals=True)
+            return self._read()
+        if self._resume_s <= monotonic():
+            paused, self._paused, self._resume_s = self._paused, [], inf
+            for key in filter(self.values.__contains__, paused):
+                self._start_wait(key)
         return self._search() if self._search_s <= monotonic() < self._until_s else []
 
-    def _read(self, source: deque[str], needs_signals: bool) -> list[tuple[str, bytes | Ending]]:
-        keys = list(islice(source, BATCH_SIZE))
-        signals = self._put_signals(keys) if needs_signals else {}
+    def _read(self) -> list[tuple[str, bytes | Ending]]:
+        keys, tube = list(islice(self._unread, BATCH_SIZE)), self._store._tube
+        reads = [job_calls.read_unique(tube, to_unique(k), partial(_find_job, k)) for k in keys]
         changes: list[tuple[str, bytes | Ending]] = []
-        for key, value in zip(keys, self._store.get_many(keys, raise_if_evicted=True), strict=True):
-            source.popleft()
-            is_new = key in self._new
-            self._new.discard(key)
-            if self._accept(key, value, changes):
+        for key, job in zip(keys, self._store.call_all(*reads), strict=True):
+            self._unread.popleft()
+            if self._accept(key, job and _get_value(job), changes):
                 continue
-            if needs_signals:
-                self._start_wait(key, job_calls.wait(signals[key].id, None))
-            elif is_new and value is None:
-                self._start_wait(key, job_calls.wait_for_value(self._store._tube, to_unique(key)))
+            last_id, self._ids[key] = self._ids.get(key), job.id if job else 0
+            if self._ids[key] != last_id:
+                self._start_wait(key)
             else:
-                self._unsignalled.append(key)
+                self._paused.append(key)
+                self._resume_s = min(self._resume_s, monotonic() + _POLL_S)
         return changes
 
     def _accept(
@@ -315,26 +314,18 @@ class _Watch:
             return False
         if value != self.values[key]:
             self.values[key] = value
-            self._signal_s.pop(key, None)
             changes.append((key, value))
         if is_final := self._is_final(value):
             del self.values[key]
         return is_final
 
-    def _put_signals(self, keys: list[str]) -> dict[str, UniquePutResult]:
-        last_s = max(self._signal_s.get(key, -inf) for key in keys)
-        if (pause_s := last_s + _MIN_SIGNAL_INTERVAL_S - monotonic()) > 0:
-            time.sleep(pause_s)  # limits the rate of signals for an unchanged value
-        self._signal_s |= dict.fromkeys(keys, monotonic())
-        calls = [_put(self._store._tube, _signal(key), b"", _SIGNAL_S) for key in keys]
-        return dict(zip(keys, self._store._call_all(calls), strict=True))
-
-    def _start_wait(self, key: str, wait: Call[Any]) -> None:
+    def _start_wait(self, key: str) -> None:
         def done(reply: object) -> None:
             # Without a value, a read follows, which also reports the cause if the wait has failed.
             self._changed.put((key, reply.result if isinstance(reply, Waited) else None))
 
         self._waits[key] = done
+        wait = value_calls.wait_for_value(self._store._tube, to_unique(key), self._ids[key])
         with self._client._lock:
             self._client._start_call(wait, done)
 
@@ -348,10 +339,10 @@ class _Watch:
         self._search_s = _plan_check(began_s, self._search_interval_s)
         for key in keys:
             value = self.values.pop(key)
-            if key in endings:
-                self._cancel(self._waits.pop(key))
-            else:
+            if key not in endings:
                 self.values[key] = value
+            elif key in self._waits:
+                self._cancel(self._waits.pop(key))
         return list(endings.items())
 
     def _cancel(self, done: Callable[[Any], None]) -> None:
@@ -363,7 +354,7 @@ class _Watch:
 
 
 class AsyncResultStore:
-    """The same store for asyncio. See `ResultStore`."""
+    """The part of `ResultStore` that Taskiq needs, for asyncio."""
 
     def __init__(self, client: AsyncClient, name: str) -> None:
         self._client = client
@@ -374,36 +365,7 @@ class AsyncResultStore:
         return await self.links.find_ending_async(self._client, key)
 
     async def set(self, key: str, value: bytes, ttl: float | None) -> None:
-        await self._client._call(_put(self._tube, to_unique(key), value, ttl, replace=True))
-        await self._remove(_signal(key))
-
-    async def add(self, key: str, value: bytes, ttl: float | None) -> bool:
-        return (await self._client._call(_put(self._tube, to_unique(key), value, ttl))).is_new
+        await run_steps_async(self._client, _setting(self._tube, key, value, ttl))
 
     async def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
         return await self._client._call(_read(self._tube, key, raise_if_evicted))
-
-    async def delete(self, key: str) -> None:
-        await self._remove(to_unique(key))
-
-    async def _remove(self, unique: str) -> None:
-        if (job := await self._client.peek(tube=self._tube, unique=unique)) is not None:
-            await self._client.delete_many([job.id])
-
-    async def wait(
-        self, key: str, timeout: float | None, is_final: IsFinal = _any_value
-    ) -> bytes | None:
-        until_s = monotonic() + (inf if timeout is None else timeout)
-        signal, signal_s = None, -inf
-        while (value := await self.get(key, raise_if_evicted=True)) is None or not is_final(value):
-            if (left_s := until_s - monotonic()) <= 0:
-                return None
-            if signal is None:
-                await asyncio.sleep(max(0, signal_s + _MIN_SIGNAL_INTERVAL_S - monotonic()))
-                signal_s = monotonic()
-                signal = await self._client._call(_put(self._tube, _signal(key), b"", _SIGNAL_S))
-                continue
-            with suppress(TimedOut, NotFound):
-                await self._client.wait(signal.id, min(left_s, _SIGNAL_S))
-            signal = None
-        return value

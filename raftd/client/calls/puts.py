@@ -48,6 +48,8 @@ is_follow_up: ContextVar[bool | None] = ContextVar("raftd_is_follow_up", default
 may_overfill: ContextVar[bool] = ContextVar("raftd_may_overfill", default=False)
 #: Whether puts are a framework's retry of a failed task. Only the brokers set it.
 is_retry: ContextVar[bool] = ContextVar("raftd_is_retry", default=False)
+#: The notices of the task that a broker is sending.
+notices: ContextVar[operations.Notices | None] = ContextVar("raftd_notices", default=None)
 
 
 class PutOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,6 +137,7 @@ def put(tube: str, bodies: list[bytes], options: PutOptions) -> Call[list[int]]:
         is_pinned=options.is_pinned,
         may_overfill=may_overfill.get(),
         is_retry=is_retry.get(),
+        notices=notices.get(),
     )
     if key:
         fingerprint = _fingerprint(operation, options.run_at)

@@ -1,0 +1,41 @@
+"""Calls on the values in which the frameworks store results (`brokers/result_store.py`)."""
+
+from __future__ import annotations
+
+from raftd.client.calls import puts
+from raftd.client.calls.base import AwaitedJob, Call
+from raftd.client.core.pending_requests import ignore
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.tube_purposes import VALUE_DELAY_S
+from raftd.wire import client as w
+
+#: Seconds after which a reader reads a value again. Shortly after an upgrade, a value can still
+#: be an ordinary job, whose changes end no wait.
+_MAX_WAIT_S = 60
+
+
+def set_value(
+    tube: str,
+    key: str,
+    body: bytes,
+    ttl: float | None,
+    *,
+    if_absent: bool = False,
+    is_final: bool = True,
+    set_name: str = "",
+) -> Call[r.ValueSet | r.InsertedMany]:
+    """Store a value. Below feature level 10, a put stores it, and the reply is that of the put."""
+    unique = puts.check_unique(key, replace=not if_absent)
+    is_pinned = not is_final or set_name != ""
+    options = puts.PutOptions(delay=VALUE_DELAY_S, ttl=ttl, unique=unique, is_pinned=is_pinned)
+    call = puts.put(tube, [body], options)
+    put = call.operation
+    assert isinstance(put, operations.Put)
+    value = operations.SetValue(tube, key, body, put.ttl_ms, if_absent, not is_pinned, set_name)
+    return Call(value, (r.ValueSet, r.InsertedMany), lambda reply: reply, call.reject, fallback=put)
+
+
+def wait_for_value(tube: str, key: str, after: int = 0) -> Call[None]:
+    """Wait until a value exists whose id is not `after`. Below level 10, `after` is ignored."""
+    return Call(AwaitedJob((tube, key, after)), w.Waited, ignore, wait_s=_MAX_WAIT_S)
