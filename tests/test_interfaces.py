@@ -60,7 +60,6 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "is_retry": (Absent("only the frameworks retry a task as a new job"),) * 2,
         "notices": (_FRAMEWORKS, _FRAMEWORKS),
     },
-    o.Notices: dict.fromkeys(o.Notices.__struct_fields__, (_FRAMEWORKS, _FRAMEWORKS)),
     o.SetValue: dict.fromkeys(o.SetValue.__struct_fields__, (_FRAMEWORKS, _FRAMEWORKS)),
     o.NewJob: {
         "pri": ("put:priority", "put:priority"),

@@ -27,11 +27,9 @@ from kombu.utils.encoding import ensure_bytes
 from raftd.client import Client
 from raftd.client.brokers.batches import Steps, require, run_steps
 from raftd.client.brokers.follow_ups import persist
-from raftd.client.brokers.result_store import EVICTED_MARK, ResultStore
-from raftd.client.brokers.store_names import to_nested_name
+from raftd.client.brokers.result_store import EVICTED_MARK, ResultStore, describe_mark
+from raftd.client.brokers.store_names import to_nested_name, to_set_name
 from raftd.client.calls.base import Call
-from raftd.limits import MAX_SET_NAME_LENGTH
-from raftd.schema.tube_purposes import describe_dropped_set
 
 log = logging.getLogger("raftd.celery")
 
@@ -80,7 +78,7 @@ class ChordState:
             f"{key} {name}" for name in ("size", "header", "claim")
         )
         self._key, self._ttl_s = key, ttl_s
-        self._set_name = (_SET_NAME.findall(key) or [key])[0][:MAX_SET_NAME_LENGTH]
+        self._set_name = to_set_name((_SET_NAME.findall(key) or [key])[0])
         # If the name of a tube is a digest, its values form a separate set with the same name.
         stores = self._added, self._members, self._values
         self._marked = list({store.mark_tube: store for store in stores}.values())
@@ -157,7 +155,7 @@ class ChordState:
     @property
     def _failure_set_name(self) -> str:
         """The set of the claim on a dropped chord. It is small, so it is among the last to go."""
-        return f"failed {self._set_name}"[:MAX_SET_NAME_LENGTH]
+        return to_set_name(f"failed {self._set_name}")
 
     def _claim(self, member: str, set_name: str) -> None:
         claim = f"{self._members.create_idempotency_key()} {member}".encode()
@@ -236,8 +234,7 @@ def _conclude(backend: Backend, request: Any, completion: ChordCompletion) -> bo
     outcomes, key, header, lacked = completion
     try:
         if lacked is not None:
-            what = f"the results of chord {request.group}"
-            raise exceptions.ChordError(describe_dropped_set(what, lacked))
+            raise exceptions.ChordError(describe_mark(f"chord {request.group}", lacked))
         results = _unpack(backend, outcomes) if header is None else _join(backend, header, outcomes)
     except Exception as error:  # a member can have raised it
         _fail(backend, request.group, callback, error, "Join error")

@@ -7,7 +7,7 @@ connections (docs/reference/protocol.md: Sessions). Times are durations in milli
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 
@@ -58,7 +58,7 @@ class Unique(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     max_delay_ms: Annotated[int, Since(8)] = 0
 
 
-class Notices(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class Notices(NamedTuple):
     """The values in the result tube `tube` that receive a job's id if the job stops unfinished.
 
     The put of the job removes the values under `keys`, which belong to an earlier job of the same

@@ -126,6 +126,8 @@ class InsertedMany(_Reply, frozen=True, tag=18):
 class ValueSet(_Reply, frozen=True, tag=75):
     """The reply to a `SetValue`. `is_new` indicates whether the key had no value."""
 
+    since = 10
+
     is_new: bool
 
 

@@ -77,7 +77,6 @@ INVALID_TUBE = f"tube: must be {TUBE_NAME}"
 _Part = (
     operations.NewJob
     | operations.Unique
-    | operations.Notices
     | operations.Selection
     | operations.Plan
     | PolicyChange
@@ -224,7 +223,10 @@ def _check_result_tube(name: str, tube: str) -> str:
 
 
 def _check_notices(name: str, notices: operations.Notices) -> str:
-    return _check_count(name, len(notices.all_keys), MAX_NOTICES) or find_problem(notices)
+    if notices.owner:
+        return "owner: must be empty"
+    check_keys = _list_of(_check_unique_key, MAX_NOTICES)
+    return _check_result_tube("tube", notices.tube) or check_keys(name, notices.all_keys)
 
 
 def _check_schedule_name(name: str, schedule: str) -> str:
@@ -290,10 +292,6 @@ _CHECKS: dict[str, _Check] = {
     "reports": _check_reports,
     "notices": _check_notices,
     "set_name": _max_length(MAX_SET_NAME_LENGTH),
-    "owner": _max_length(0),
-    **dict.fromkeys(
-        ("keys", "shared_keys"), _unless_empty(_list_of(_check_unique_key, MAX_NOTICES))
-    ),
     "task": _max_length(MAX_TASK_NAME_LENGTH),
     "attempts": _up_to(_U32),
     "fraction": _up_to(1),
@@ -321,7 +319,6 @@ _SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
     (operations.Put, "jobs"): _list_of(_check_new_job, MAX_JOBS_PER_PUT),
     (operations.SetValue, "tube"): _check_result_tube,
     (operations.SetValue, "key"): _check_unique_key,
-    (operations.Notices, "tube"): _check_result_tube,
     (operations.DeleteAndPut, "job"): _check_job_id,
     (operations.Reserve, "count"): partial(_check_count, maximum=MAX_JOBS_PER_RESERVE),
     (operations.Kick, "count"): partial(_check_count, maximum=MAX_KICKED_JOBS),

@@ -38,7 +38,7 @@ from raftd.client.errors import CONNECTION_ERRORS, ResultGone
 from raftd.client.results import JobInfo
 from raftd.schema.replies import ValueSet
 from raftd.schema.search import Search
-from raftd.schema.tube_purposes import find_store, to_mark_key, to_unique
+from raftd.schema.tube_purposes import describe_dropped_set, find_store, to_mark_key, to_unique
 from raftd.wire.client import JobFound, Waited
 from raftd.wire.client import JobInfo as JobMessage
 
@@ -117,6 +117,11 @@ def _to_mark(reply: JobFound) -> str | None:
     if reply.job is None:
         return EVICTED_MARK if reply.is_evicted else None
     return reply.job.body.decode(errors="replace")
+
+
+def describe_mark(reader: str, mark: str) -> str:
+    """Return the error for the `reader` of a set that has been dropped."""
+    return describe_dropped_set(f"the results of {reader}", mark)
 
 
 class ResultStore:

@@ -1,7 +1,8 @@
-"""The tubes of the store for results."""
+"""The names of the tubes and sets of the store for results."""
 
 from __future__ import annotations
 
+from raftd.limits import MAX_SET_NAME_LENGTH
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, find_tube_of_key, to_digest
 from raftd.wire.tube_names import is_tube_name
 
@@ -15,6 +16,10 @@ def to_nested_name(name: str, part: str) -> str:
     """Return the name of a store whose tube matches the grants for `results;NAME;*`."""
     nested = f"{name};{part}"
     return nested if is_tube_name(RESULT_TUBE_PREFIX + nested) else f"{name};{to_digest(part)}"
+
+
+def to_set_name(name: str) -> str:
+    return name if len(name) <= MAX_SET_NAME_LENGTH else to_digest(name)
 
 
 def to_key_prefix(key: str) -> str:

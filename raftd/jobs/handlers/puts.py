@@ -72,7 +72,7 @@ def _put_with_notices(
         and not access.has_right(session.login, Right.PUT, notices.tube, queue.now_ms)
     ):
         return _put_new(queue, session, replace(put, notices=None))
-    notices = replace(notices, owner=permissions.identity(queue, session))
+    notices = notices._replace(owner=permissions.identity(queue, session))
     reply = _put_new(queue, session, replace(put, notices=notices))
     if type(reply) is r.InsertedMany and not reply.is_repeat:
         for key in notices.keys:

@@ -224,7 +224,8 @@ class SimSession:
             case "put value":
                 self._request(workflows.choose_value(Random(x), self._make_body(x)))
             case "wait for value":
-                self._wait((*workflows.choose_key(Random(x)), y % 2 and self._choose_job(x)), z)
+                after = self._choose_job(x) if self._jobs and y % 2 else 0
+                self._wait((*workflows.choose_key(Random(x)), after), z)
             case "prefetch":
                 self._prefetch(tube, y, z)
             case "workflow" | "import":

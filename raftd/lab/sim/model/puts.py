@@ -45,6 +45,9 @@ class PutFields(NamedTuple):
     is_retry: bool = False
     notices: Any = None
 
+    def with_notices(self, notices: Any) -> PutFields:
+        return self._replace(notices=notices)
+
 
 def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -> list[Any]:
     name = access.scope_key(model, key, put.key)
@@ -59,7 +62,7 @@ def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -
         owner = access.identity(model, access.find_login(model, key))
         is_allowed = not model.users or access.allows(model, key, "put", put.notices[0])
         notices = [*put.notices[:3], owner] if is_allowed else None
-    reply = _put_new(model, key, put._replace(notices=notices))
+    reply = _put_new(model, key, put.with_notices(notices))
     if notices and reply[0] == _INSERTED_MANY and not reply[3]:
         _delete_values(model, notices[0], notices[1])
     if name and reply[0] == _INSERTED_MANY:
