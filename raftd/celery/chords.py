@@ -44,14 +44,14 @@ _UNKNOWN_SIZE = 1 << 62
 _SET_NAME = re.compile("chord-unlock-[^ ;]*")
 
 
-#: The results of some reads, the size of the header if it is known, and the mark if there is one.
+#: The results of some reads, the size of the header or None, and the mark or None.
 _Progress = tuple[list[Any], int | None, str | None]
 
 
 class ChordCompletion(NamedTuple):
     """The outcomes of all members, the idempotency key for the callback, and the stored header.
 
-    If the chord's set has been dropped, `lacked` is its mark, and there are no outcomes.
+    If the chord's set has been dropped, `lacked` is its mark, and `outcomes` is empty.
     """
 
     outcomes: list[bytes]

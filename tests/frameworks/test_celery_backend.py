@@ -84,7 +84,7 @@ def test_chord_member_needs_two_round_trips_and_a_result_one(app):
 def test_last_member_of_a_chord_shares_its_round_trips(app):
     _, (first, last) = start_chord(app, 2)
     finish(app, first)
-    assert count_waits(partial(finish, app, last)) <= 16
+    assert count_waits(partial(finish, app, last)) == 15
 
 
 def test_members_of_a_header_do_not_wait_for_each_other(app):

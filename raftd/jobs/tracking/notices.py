@@ -1,4 +1,4 @@
-"""The notices of jobs (`Put.notices`), which tell the readers of a result that it may never come.
+"""The notices of jobs (`Put.notices`), which report that a result may never be stored.
 
 A job can stop in the middle of any transition, so its notices are stored at the end of the entry
 (`capacity/framework_results.py`).
