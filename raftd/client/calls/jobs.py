@@ -185,11 +185,6 @@ def result(job: int) -> Call[JobResult | None]:
     return Call(lambda id: w.ResultRequest(id, job), w.ResultFound, _to_result)
 
 
-def wait_for_value(tube: str, key: str) -> Call[None]:
-    """Return a call that waits until a value of a framework exists."""
-    return Call(AwaitedJob((tube, key)), w.Waited, ignore, wait_s=None)
-
-
 def wait(job: int, timeout: Duration | None) -> Call[JobResult]:
     job = check_id(job)
     timeout_ms = None if timeout is None else milliseconds("timeout", timeout)
