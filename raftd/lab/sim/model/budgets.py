@@ -74,19 +74,22 @@ def list_items(model: Model) -> list[KeptItem]:
         owner = name.split("\n")[0] if "\n" in name else ""
         size = 510 + sizes.text_bytes(name) + len(fingerprint)
         items.append(KeptItem("keys", owner, (time_ms, _KEY, name), _KEY, name, size))
-    parents: dict[int, int] = {}
     for id, (_, _, time_ms, _, result, owner, parent) in model.finished.items():
-        if parent:
-            parents[parent] = parents.get(parent, 900) + 530 + len(result)
-        else:
+        if not parent:
             order = time_ms, _RESULT, id
             items.append(KeptItem("results", owner, order, _RESULT, id, 570 + len(result)))
     for job in sizes.find_values(model):
         if job["value"][1] is not None and not job["value"][2]:
             order, id = (job["created"], _VALUE, job["id"]), job["id"]
             items.append(KeptItem("results", job["value"][1], order, _VALUE, id, *_measure(job)))
-    if model.level < LEVEL:
-        return items
+    return items if model.level < LEVEL else items + list_sets(model) + _list_errors(model)
+
+
+def list_sets(model: Model) -> list[KeptItem]:
+    items, parents = [], dict[int, int]()
+    for *_, result, _, parent in model.finished.values():
+        if parent:
+            parents[parent] = parents.get(parent, 900) + 530 + len(result)
     for id, size in parents.items():
         items.append(KeptItem("sets", model.set_owners.get(id, ""), 0, _SET, ("", id), size))
     for key, jobs in find_members(model).items():
@@ -94,7 +97,14 @@ def list_items(model: Model) -> list[KeptItem]:
         memory += 900 + len(key[0]) + sizes.text_bytes(key[1])
         memory += 1_550 * len({job["tube"] for job in jobs} - {key[0]})
         items.append(KeptItem("sets", jobs[0]["value"][1], 0, _SET, key, memory, large))
+    return items
+
+
+def _list_errors(model: Model) -> list[KeptItem]:
+    items = []
     for id, job in model.jobs.items():
+        if not job["failures"] and id not in model.errors:
+            continue
         error_bytes = sizes.count_error_bytes({id: model.errors[id]}) if id in model.errors else 0
         for kind, size in (_TRACEBACK, sizes.count_failure_bytes(job)), (_ERROR, error_bytes):
             if size:

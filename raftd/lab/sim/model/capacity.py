@@ -236,7 +236,7 @@ def _measure(model: Model) -> int:
         other += 400 * job["has record"] + 80 * job["cancelled"]
         other += 510 * (job["state"] == "reserved" and job["has attempt"])
         other += 110 * bool(job["former parent"])
-        other += count_failure_bytes(job) * is_old
+        other += count_failure_bytes(job) if is_old else 0
     tubes = len(model.tubes())
     groups = [name for table in model.groups.values() for name in table["by name"]]
     stored -= 900 * len(budgets.find_set_tubes(model))
@@ -252,7 +252,7 @@ def _measure(model: Model) -> int:
     other += count_error_bytes(model.errors) * is_old
     for user in model.users.values():
         other += 500 + 300 * (len(user["grants"]) + len(user["tokens"]))
-    set_bytes = 0 if is_old else budgets.weigh(budgets.list_items(model), "sets", "memory")
+    set_bytes = 0 if is_old else budgets.weigh(budgets.list_sets(model), "sets", "memory")
     counted = min(set_bytes, 3 * model.space["limit"] // 4)
     model.usage = [stored + other + counted, stored, stored + disk]
     return int(stored + other)
