@@ -22,7 +22,7 @@ from raftd.client.brokers.batches import Steps, run_steps
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, persist
 from raftd.client.brokers.pipeline import close_pipeline, open_pipeline
-from raftd.client.brokers.result_links import AwaitedResults, Ending, next_task
+from raftd.client.brokers.result_links import AwaitedResults, Ending, next_task, to_members_key
 from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.support import celery_worker_created, check_ttl, shared_client
 from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS, describe_error
@@ -362,7 +362,9 @@ class RaftdBackend(KeyValueStoreBackend):
         if any(isinstance(result, GroupResult) for result in results):
             header = self.encode(self.app.GroupResult(group_id, results).as_tuple())
             self._persist(partial(self._chord(group_id).set_header, ensure_bytes(header)))
-        open_pipeline(group_id, [member.id for member in endings.flatten(results)])
+        task_ids = [member.id for member in endings.flatten(results)]
+        links.set(to_members_key(key), list(map(self._to_key, task_ids)))
+        open_pipeline(group_id, task_ids)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the size of a header. Celery calls this just before it sends the last member."""

@@ -27,6 +27,7 @@ from kombu.utils.encoding import ensure_bytes
 from raftd.client import Client
 from raftd.client.brokers.batches import Steps, require, run_steps
 from raftd.client.brokers.follow_ups import persist
+from raftd.client.brokers.result_links import to_members_key
 from raftd.client.brokers.result_store import EVICTED_MARK, ResultStore, describe_mark
 from raftd.client.brokers.store_names import to_nested_name, to_set_name
 from raftd.client.calls.base import Call
@@ -77,7 +78,7 @@ class ChordState:
         self._size_key, self._header_key, self._claim_key = (
             f"{key} {name}" for name in ("size", "header", "claim")
         )
-        self._key, self._ttl_s = key, ttl_s
+        self._key, self._members_key, self._ttl_s = key, to_members_key(key), ttl_s
         self._set_name = to_set_name((_SET_NAME.findall(key) or [key])[0])
         # If the name of a tube is a digest, its values form a separate set with the same name.
         stores = self._added, self._members, self._values
@@ -148,7 +149,7 @@ class ChordState:
         if was_dropped:  # members can still be running, and must not fail the chord again
             self._values.set(self._claim_key, _ENDED, self._ttl_s, set_name=self._failure_set_name)
         else:  # the record can be evicted. Without the size, no member can claim the chord again.
-            self._values.delete(self._size_key)
+            run_steps(self.client, self._values.deleting(self._size_key, self._members_key))
             self._values.set(self._claim_key, _ENDED, _ENDED_S)
         self._remove()
 
@@ -186,7 +187,8 @@ class ChordState:
         return results[: len(reads)], size and int(size), _find_mark(marks, size is not None)
 
     def _remove(self) -> None:
-        run_steps(self.client, self._values.deleting(self._size_key, self._header_key, self._key))
+        keys = self._size_key, self._header_key, self._key, self._members_key
+        run_steps(self.client, self._values.deleting(*keys))
         self._members.clear()
         self._added.clear()
 

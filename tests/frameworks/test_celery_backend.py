@@ -315,6 +315,7 @@ def test_only_values_of_unfinished_chords_are_pinned(app, monkeypatch):
     finish(app, member, Context(vars(member), id="extra", args=[1]))
     chord, task = f"chord-unlock-{member.group}", f"celery-task-meta-{member.id}"
     assert [(value.key.split()[-1], value.set_name, value.is_final) for value in values[1:]] == [
+        ("members", "", True),
         ("size", chord, False),
         (task, "", False),
         ("extra", chord, False),

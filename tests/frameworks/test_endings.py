@@ -102,6 +102,18 @@ def test_chord_fails_if_a_step_of_a_member_is_cancelled(app, raftd, tube):
         result.get(timeout=WAIT_S)
 
 
+@pytest.mark.parametrize("end", [cancel, declare_dead])
+def test_chord_stays_failed_if_another_member_is_replayed(app, raftd, tube, end):
+    other = f"{tube}.other"
+    header = [app.signature("first"), app.signature("second").set(queue=other)]
+    result = celery.chord(header, app.signature("callback"), app=app).delay()
+    end(raftd, tube)
+    declare_dead(raftd, other)
+    raftd.replay(raftd.count_dead(f"{other}.dead")[1])
+    assert raftd.stats(other).ready == 1
+    assert app.AsyncResult(result.id).state == "FAILURE"
+
+
 #: Workflows that start with the task `a`, and the state of their last tasks if it is cancelled.
 WORKFLOWS = {
     "chain": (lambda s: s("a") | s("b") | s("c"), "REVOKED"),

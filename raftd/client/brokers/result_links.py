@@ -5,6 +5,9 @@ task therefore names *notices*: in these cases, the cluster stores the job's id 
 result's key, and a reader asks for that job's outcome. A task that is kicked or replayed is thus
 pending again. A link can also list other keys, such as that of a chord.
 
+A key that several jobs share, such as that of a chord's header, names only the last job that has
+stopped. If that job runs again, the reader follows the list of the key's members.
+
 Senders of version 0.4 store a link for every task. Links can be evicted, and no notices are stored
 below feature level 10. Without a link, a reader only waits for the result.
 """
@@ -88,6 +91,11 @@ def request_notices(client: Driver, results: AwaitedResults | None) -> Iterator[
         put_calls.notices.reset(previous)
 
 
+def to_members_key(key: str) -> str:
+    """Return the key whose link lists the tasks that share `key`."""
+    return f"{key} members"
+
+
 def _is_connected_to(client: Driver, url: str | None) -> bool:
     with client._lock:
         known = {(target.host, target.port) for target in client.core.nodes.targets}
@@ -139,6 +147,7 @@ class ResultLinks:
             if not _was_just_buried(job)
         }
         lists = {key: link for key, link in links.items() if isinstance(link, list)}
+        lists |= {key: [to_members_key(key)] for key in ids if key not in endings}
         visited = visited.union(keys)
         if members := {member for link in lists.values() for member in link} - visited:
             found = yield from self._search(sorted(members), visited)
