@@ -36,9 +36,11 @@ if TYPE_CHECKING:
     from raftd.client.deferred import TwistedClient, TwistedJob, TwistedJobs, TwistedParentJob
     from raftd.client.errors import (
         Conflict,
+        DiskFull,
         Draining,
         KeyReused,
         LostReservation,
+        MemoryFull,
         NotAuthorized,
         NotFound,
         OutcomeUnknown,
@@ -93,6 +95,7 @@ __all__ = [
     "Children",
     "Client",
     "Conflict",
+    "DiskFull",
     "Draining",
     "Duration",
     "ErrorStats",
@@ -107,6 +110,7 @@ __all__ = [
     "Key",
     "KeyReused",
     "LostReservation",
+    "MemoryFull",
     "NotAuthorized",
     "NotFound",
     "OnlyOne",

@@ -40,7 +40,18 @@ class TooLarge(Refused):
 
 
 class TubeFull(Refused):
-    """The tube is full, or the cluster is low on memory or disk space. Try again later."""
+    """The tube is full or, with a subclass, the memory or the disk. Try again later.
+
+    Older nodes do not say whether they lack memory or disk space, and cause this class itself.
+    """
+
+
+class MemoryFull(TubeFull):
+    """A node has no memory for the request. The message names the node and the remedy."""
+
+
+class DiskFull(TubeFull):
+    """Too few nodes have free disk space. The message names those that are low on space."""
 
 
 class OverQuota(Refused):
@@ -81,11 +92,8 @@ class StaleToken(LostReservation, NotFound):
     """
 
 
-#: The reason and the remedy if the cluster has no room for a request of a running task.
-ALLOWANCE_USED_UP = (
-    "the cluster is low on memory or disk space, and the allowance for running tasks is used up "
-    "(raise max_memory_bytes, free disk space, or delete jobs; see `raftd docs sizing memory`)"
-)
+#: The reason if the cluster has no room for a request of a running task.
+ALLOWANCE_USED_UP = "the allowance for running tasks is used up"
 #: A possible reason for the timeout of a handshake with a password.
 SLOW_PASSWORD_CHECK = "the node may be too busy to check the password in time (a token is faster)"
 

@@ -12,7 +12,7 @@ from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.containers.id_table import IdTable
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.kept_errors import ErrorUse, KeptErrors
-from raftd.jobs.containers.result_sets import ResultSets
+from raftd.jobs.containers.result_sets import ResultSet, ResultSets
 from raftd.jobs.containers.schedule_table import Schedules
 from raftd.jobs.containers.side_tables import SideTable, SideTables
 from raftd.jobs.containers.sorted_pages import SortedPages
@@ -62,6 +62,9 @@ class MeasurementListener:
 
     def attempt_reported(self, tube: str, id: int, report: AttemptReport, is_delete: bool) -> None:
         """With `is_delete`, the report replaces the success of the deletion that follows."""
+
+    def set_dropped(self, dropped: ResultSet, resource: str) -> None:
+        pass
 
 
 class ErrorTable(SideTable[str]):

@@ -144,7 +144,5 @@ class Checkpoint:
 
 
 def _reject(tube: str, reply: object) -> None:
-    if isinstance(reply, r.OutOfMemory):
-        raise TubeFull("the cluster is low on memory or disk space")
     if isinstance(reply, r.TubeFull):
         raise TubeFull(f"tube {tube!r} is full (policy limit reached)")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level
 from raftd.node.bodies.held_replies import HeldReplies
@@ -14,7 +13,6 @@ from raftd.node.peers.comparison.reports import StateComparison
 from raftd.node.state import NodeState
 from raftd.raft.membership import decode
 from raftd.raft.messages import Entry, EntryKind
-from raftd.schema.levels import VERSION_0_3_LEVEL
 
 _BATCH = EntryKind.BATCH  # avoids a slow enum lookup
 
@@ -111,20 +109,8 @@ class Replica:
             self._run_later(self._discard, parts)
 
     def _state_changed(self) -> None:
-        """Update the gateway's low disk space flag, and record on disk whether users exist."""
-        machine, gateway, store = self._node.machine, self._node.gateway, self._node.store
-        is_low = machine.is_disk_space_low
-        if is_low != gateway.is_disk_space_low:
-            gateway.is_disk_space_low = is_low
-            resource = (
-                "disk space" if machine.level >= VERSION_0_3_LEVEL else "disk space or memory"
-            )
-            text = (
-                f"rejecting puts: too few nodes have free {resource}"
-                if is_low
-                else f"no longer rejecting puts for lack of {resource}"
-            )
-            self._observer.message_logged(Note(text, is_low))
+        """Record on disk whether users exist."""
+        machine, store = self._node.machine, self._node.store
         if machine.access.is_enabled and not store.identity.has_users:
             store.update_identity(self._wake, has_users=True)
 

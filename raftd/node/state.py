@@ -7,7 +7,6 @@ from random import Random
 
 from raftd.common.histogram import Histogram
 from raftd.errors import CorruptionError
-from raftd.jobs.capacity import released_clients
 from raftd.jobs.capacity.memory_estimate import estimate_bytes
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level, load
@@ -22,8 +21,7 @@ from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.ready import HardState
-from raftd.schema import operations
-from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL, VERSION_0_3_LEVEL
 from raftd.storage.store import Opened, Store
 
 
@@ -81,8 +79,6 @@ class NodeState:
             config.limits,
             lambda: self.machine.level,
         )
-        self.gateway.is_disk_space_low = self.machine.is_disk_space_low
-        self.gateway.may_pass_limits = self._may_pass_limits
         #: Time series of the queue and its tubes. They grow only if the owner takes samples.
         self.history = NodeHistory(
             lambda: self.machine,
@@ -91,19 +87,6 @@ class NodeState:
             store.write_s,
             self.raft.clock_ms,
         )
-
-    def _may_pass_limits(self, number: int, put: object) -> bool:
-        """Return whether a put may be started work or kept data, which have allowances."""
-        if self.machine.level < VERSION_0_4_LEVEL:
-            return False
-        if isinstance(put, operations.Put):
-            if put.unique is not None and released_clients.is_value(put):
-                return True
-            if put.is_follow_up is not None:
-                return put.is_follow_up
-        row = self.machine.gateways.get(self.config.node)
-        session = None if row is None else row.sessions.get(number) or row.attached.get(number)
-        return session is not None and session.reserved.count > 0
 
     @property
     def is_gateway_open(self) -> bool:
@@ -206,11 +189,6 @@ class NodeState:
     def memory_bytes(self) -> int:
         """The estimated memory that the replicated state uses on this node."""
         return estimate_bytes(self.machine)
-
-    @property
-    def is_disk_full(self) -> bool:
-        """Whether this node stores no entries for lack of disk space, and so serves no clients."""
-        return self.raft.room.is_full
 
     @property
     def is_diverged(self) -> bool:

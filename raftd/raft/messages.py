@@ -291,6 +291,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False, o
     index: int
     max_memory_bytes: int = 0
     disk_limit_bytes: int = 0
+    is_low_on_disk: bool = False
 
 
 Message = (

@@ -5,12 +5,17 @@ from __future__ import annotations
 import os
 import platform
 import resource
+from collections.abc import Iterator
 
 import raftd
+from raftd.jobs.capacity import budgets, largest_holders
+from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
+from raftd.jobs.machine import StateMachine
 from raftd.jobs.queries import Stats, job_counts
 from raftd.node.node import Node
+from raftd.server.auth.read_permissions import PermissionsGetter
 from raftd.server.context import ServerContext
-from raftd.wire.client import Status
+from raftd.wire.client import Holder, SnapshotFailures, Status
 from raftd.wire.peer import PeerStatusReply
 
 _COMMANDS = (
@@ -104,7 +109,7 @@ def overview(node: Node, context: ServerContext) -> Status:
         snapshot_bytes=snapshot.size_bytes if snapshot is not None else 0,
         free_bytes=node.free_bytes,
         is_low_on_disk=raft.is_low_on_disk,
-        space_is_scarce=machine.is_disk_space_low,
+        space_is_scarce=node.overload.disk is not None,
         is_draining=context.draining,
         gateways=[
             (row.node, row.incarnation, row.is_open, row.clients)
@@ -116,6 +121,45 @@ def overview(node: Node, context: ServerContext) -> Status:
         clock_ahead_ms=node.wall_clock.ahead_ms,
         is_insecure=context.is_insecure or (context.needs_users and not node.has_users),
     )
+
+
+def describe_problems(
+    node: Node, context: ServerContext, permissions: PermissionsGetter
+) -> SnapshotFailures:
+    """Return the rest of the status for operators: failures, limits and their effects."""
+    machine, overload, pauses = node.machine, node.overload, context.pauses
+    limit_node, limit_bytes = machine.space.limit_node, machine.space.limit_bytes
+    if overload.memory and overload.memory.nodes:
+        limit_node, limit_bytes = overload.memory.nodes[0], overload.memory.limit_bytes
+    is_tight = overload.rejects_producers or largest_holders.is_space_tight(machine)
+    holders, readable = _find_largest(machine) if is_tight else (), permissions().readable
+    return SnapshotFailures(
+        count=node.compaction.failures,
+        failing_ms=int(node.compaction.failing_s * 1_000),
+        peer_problems=context.find_peer_problems(),
+        memory_bytes=node.memory_bytes,
+        max_memory_bytes=node.config.max_memory_bytes,
+        is_memory_low=overload.memory is not None,
+        longest_fork_pause_ms=round(pauses.longest_with_fork_s * 1_000, 1) if pauses else 0.0,
+        blocked_jobs=machine.counts.blocked,
+        kept_bytes=estimate_uncounted_bytes(machine),
+        limit_node=limit_node,
+        limit_bytes=limit_bytes,
+        is_allowance_used_up=overload.is_allowance_used_up,
+        is_disk_full=overload.is_disk_full,
+        is_diverged=node.is_diverged,
+        disputed_with=tuple(sorted(node.comparison.disputed)),
+        disk_limit_bytes=machine.space.disk_limit_bytes,
+        largest=tuple(holder for holder in holders if holder.tube in readable),
+    )
+
+
+def _find_largest(machine: StateMachine) -> Iterator[Holder]:
+    for tube in largest_holders.find_tubes(machine):
+        yield Holder(tube.name, "", tube.jobs, tube.bytes)
+    for results in largest_holders.find_sets(machine):
+        names = largest_holders.describe_set(machine, results)
+        yield Holder(*names, results.ids.count, budgets.weigh(results, "disk"))
 
 
 def own_status(node: Node, context: ServerContext, http: str) -> PeerStatusReply:

@@ -23,6 +23,7 @@ from prometheus_client.registry import Collector
 
 import raftd
 from raftd.common.histogram import Histogram
+from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
 from raftd.jobs.model.job import Job
 from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES
 from raftd.node.monitoring.series import count_stored_results
@@ -136,21 +137,23 @@ class NodeCollector(Collector):
         yield _gauge("raftd_disk_free_bytes", text, node.free_bytes)
         text = "1 if the free disk space is below the limit."
         yield _gauge("raftd_disk_low", text, raft.is_low_on_disk)
+        overload = node.overload
         text = "1 while the node stores no entries for lack of disk space."
-        yield _gauge("raftd_disk_full", text, node.is_disk_full)
+        yield _gauge("raftd_disk_full", text, overload.is_disk_full)
+        text = "Disk space of the cluster from which results, errors and keys get their shares."
+        yield _gauge("raftd_disk_limit_bytes", text, node.machine.space.disk_limit_bytes)
         text = "Estimated memory that the queue uses on this node."
         yield _gauge("raftd_memory_bytes", text, node.memory_bytes)
-        text = "Part of raftd_memory_bytes for results, errors and keys, which can be evicted."
-        yield _gauge("raftd_kept_bytes", text, node.machine.kept.size_bytes)
+        text = "Part of raftd_memory_bytes that is kept data and does not count toward the limit."
+        yield _gauge("raftd_kept_bytes", text, estimate_uncounted_bytes(node.machine))
         text = "Keys, results, values, sets, tracebacks and errors evicted for lack of space."
         yield _counter("raftd_evictions", text, node.machine.kept.evicted, "kind")
         text = "1 while running tasks have used up their allowance of memory or disk space."
-        yield _gauge("raftd_allowance_used_up", text, node.machine.space.is_exhausted)
+        yield _gauge("raftd_allowance_used_up", text, overload.is_allowance_used_up)
         text = "Memory for the queue at which new jobs are rejected (max_memory_bytes)."
         yield _gauge("raftd_memory_limit_bytes", text, node.config.max_memory_bytes)
         text = "1 while new jobs are rejected for lack of disk space or memory."
-        is_refused = node.machine.is_disk_space_low or node.gateway.is_memory_low
-        yield _gauge("raftd_puts_refused", text, is_refused)
+        yield _gauge("raftd_puts_refused", text, overload.rejects_producers)
 
     def _queue(self) -> Iterable[Metric]:
         machine = self._node.machine

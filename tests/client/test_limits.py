@@ -52,10 +52,10 @@ def test_rejection_of_a_follow_up_names_the_remedy(queue, tube, monkeypatch):
     reject_operations(monkeypatch, lambda operation: r.OutOfMemory())
     with pytest.raises(TubeFull, match=REMEDY):
         job.delete(put=[Successor(tube, "")])
-    causes = f"{REMEDY}.*or the user may not work"
+    causes = REMEDY.replace(".*", ", or the user may not work.*", 1)
     with pytest.raises(TubeFull, match=causes), put_calls.mark_puts(as_follow_ups=True):
         queue.put(tube, "")
-    with pytest.raises(TubeFull, match=r"low on memory or disk space$"):
+    with pytest.raises(TubeFull, match="jobs: the cluster is low on memory or disk space"):
         queue.put(tube, "")
 
 

@@ -27,7 +27,7 @@ PUBLISHERS = {"2": "1"}
 _FRAMES = r"Traceback \(most recent call last\):\n(?:  .*\n)+"
 #: The traceback of a task's rejected put, with those of the errors that wrap it.
 _REJECTED_PUT = re.compile(
-    rf"{_FRAMES}\S+TubeFull: .*may not work\n(?:\nThe above exception .*\n\n{_FRAMES}.*\n)*"
+    rf"{_FRAMES}\S+Full: .*may not work.*\n(?:\nThe above exception .*\n\n{_FRAMES}.*\n)*"
 )
 
 

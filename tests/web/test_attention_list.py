@@ -56,6 +56,18 @@ def add_users(cluster: SimCluster, readable: str) -> None:
     run(cluster, c.ChangeAccess(0, changes))
 
 
+def test_members_that_cause_rejections_are_concerns():
+    cluster, page = open_page()
+    for disk in cluster.disks.values():
+        disk.limit_free_space(64 << 20)
+    cluster.run(3_000)
+    stream = page.open(OVERVIEW)
+    cluster.run(2_200)
+    texts = [found["symptoms"][0]["text"] for found in newest(stream)["attention"]["concerns"]]
+    assert texts
+    assert all(text.startswith("New jobs are rejected: too few nodes have") for text in texts)
+
+
 def test_healthy_cluster_has_no_concerns_even_before_members_reply():
     cluster, page = open_page()
     put(cluster, "new")

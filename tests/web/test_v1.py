@@ -726,10 +726,10 @@ def test_job_reserved_after_timeout_of_request_is_released():
 
 def test_draining_node_and_full_disk_reject_puts():
     _cluster, listener = create_listener()
-    listener.node.gateway.is_disk_space_low = True
+    listener.node.machine.is_disk_space_low = True
     assert listener.problem("POST", PUT, {"body": "x"}) == (503, "overloaded")
     assert listener.request("POST", PUT, {"body": "x"})[1]["aliases"] == ["/v1/problems#no-room"]
-    listener.node.gateway.is_disk_space_low = False
+    listener.node.machine.is_disk_space_low = False
     listener.context.draining = True
     assert listener.problem("POST", PUT, {"body": "x"}) == (503, "draining")
 
@@ -739,7 +739,7 @@ def test_repeated_put_succeeds_on_node_that_rejects_new_jobs():
     headers = {**JSON, "Idempotency-Key": "k"}
     assert listener.request("POST", PUT, {"body": "x"}, headers) == (201, {"ids": [1]})
     for reason in ("space", "draining"):
-        listener.node.gateway.is_disk_space_low = reason == "space"
+        listener.node.machine.is_disk_space_low = reason == "space"
         listener.context.draining = reason == "draining"
         assert listener.request("POST", PUT, {"body": "x"}, headers) == (201, {"ids": [1]})
         assert listener.problem("POST", PUT, {"body": "y"}, headers) == (422, "key-reused")

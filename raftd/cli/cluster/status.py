@@ -31,6 +31,7 @@ from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.raft.membership import format_nodes
 from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.wire.client import (
+    Holder,
     Members,
     MembersRequest,
     SnapshotFailures,
@@ -87,6 +88,8 @@ class DetailedStatus(Status, frozen=True, array_like=True, tag=40):
     is_disk_full: bool = False
     is_diverged: bool = False
     disputed_with: tuple[int, ...] = ()
+    disk_limit_bytes: int = 0
+    largest: tuple[Holder, ...] = ()
 
 
 #: The status of each node, or the reason why it is not available.
@@ -218,6 +221,8 @@ def _with_failures(status: Status, failures: object) -> DetailedStatus:
         is_disk_full=failures.is_disk_full,
         is_diverged=failures.is_diverged,
         disputed_with=failures.disputed_with,
+        disk_limit_bytes=failures.disk_limit_bytes,
+        largest=failures.largest,
     )
 
 
@@ -311,7 +316,21 @@ def render(results: Results, width: int) -> RenderableType:
             "the cluster has no leader: commands wait until a majority of the nodes is connected"
         )
     lines = [Text(printable(warning), style="red") for warning in warnings]
+    if source := next((each for each in (leader, *replies) if each and each.largest), None):
+        lines += (Text(printable(line)) for line in _describe_space(source))
     return Group(_fit_table(rows, width), *lines) if rows else Group(*lines)
+
+
+def _describe_space(status: DetailedStatus) -> Iterator[str]:
+    limits = {"memory": status.limit_bytes, "disk": status.disk_limit_bytes}
+    known = [f"{name} limit {format_size(size)}" for name, size in limits.items() if size]
+    yield "largest tubes and sets" + (f" ({', '.join(known)}):" if known else ":")
+    for holder in status.largest:
+        name, item = f"tube {holder.tube}", "job"
+        if holder.set_name:
+            name, item = f"set '{holder.set_name}' in {name}", "result"
+        count = f"{holder.count:,} {item}{'s' * (holder.count != 1)}"
+        yield f"  {name}: {count}, {format_size(holder.size_bytes)}"
 
 
 def _node_warnings(status: DetailedStatus) -> Iterator[str]:
@@ -385,4 +404,5 @@ def _fields(status: DetailedStatus) -> dict[str, object]:
             zip(_JOB_STATES, status.jobs, strict=False), blocked=status.blocked_jobs
         ),
         "gateway_list": [dict(zip(_GATEWAY, row, strict=False)) for row in status.gateways],
+        "largest": [msgspec.structs.asdict(holder) for holder in status.largest],
     }

@@ -12,7 +12,7 @@ import msgspec
 
 from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation
-from raftd.client.errors import ALLOWANCE_USED_UP, Refused, TooLarge, TubeFull
+from raftd.client.errors import ALLOWANCE_USED_UP, DiskFull, MemoryFull, Refused, TooLarge, TubeFull
 from raftd.errors import RaftdError
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -25,6 +25,12 @@ T_co = TypeVar("T_co", covariant=True)
 Cursor = TypeVar("Cursor", str, int)
 #: The items of one reply, and the cursor of the next page (None on the last page).
 Page = tuple[list[T], Cursor | None]
+
+#: The cause of a rejection by a node that does not state it.
+_UNKNOWN_SHORTAGE = (
+    "the cluster is low on memory or disk space; raise max_memory_bytes, free disk space, or "
+    "delete jobs (see `raftd docs sizing memory`)"
+)
 
 
 class AwaitedJob(msgspec.Struct, frozen=True):
@@ -68,19 +74,36 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True):
             return self.convert(reply)
         if isinstance(reply, RaftdError):
             raise reply
+        if isinstance(reply, r.OutOfMemory):
+            raise _explain_no_space(self.operation, reply)
         self.reject(reply)
         if isinstance(reply, r.JobTooBig):
             raise TooLarge("a job exceeds the cluster's size limit (max_job_size)")
-        if isinstance(reply, r.OutOfMemory):
-            if isinstance(self.operation, operations.Delete) and self.operation.result:
-                raise TubeFull(f"cannot store the result: {ALLOWANCE_USED_UP}")
-            raise Refused("the cluster is low on memory; nothing was changed")
         if isinstance(reply, r.TooMany):
             raise Refused(
                 "the session has too many waiting reserves, subscriptions, tubes or "
                 "unconfirmed replies"
             )
         raise Refused(f"unexpected reply from the node: {type(reply).__name__}")
+
+
+def _explain_no_space(operation: object, reply: r.OutOfMemory) -> Refused:
+    kind, cause = TubeFull, _UNKNOWN_SHORTAGE
+    if isinstance(reply, w.NoSpace):
+        kind, cause = DiskFull if reply.resource == "disk" else MemoryFull, reply.text
+        if reply.resource == "gateway":
+            return kind(f"cannot put jobs: {cause}")
+    used_up = f"{ALLOWANCE_USED_UP}: {cause}"
+    match operation:
+        case operations.Put(is_follow_up=True):
+            return kind(f"cannot put jobs: {ALLOWANCE_USED_UP}, or the user may not work: {cause}")
+        case operations.Put() | operations.RunSchedule():
+            return kind(f"cannot put jobs: {cause}")
+        case operations.DeleteAndPut(job=(id, _)):
+            return kind(f"job {id} was not deleted, and no successor was put: {used_up}")
+        case operations.Delete():
+            return kind(f"cannot store the result: {used_up}")
+    return Refused(f"nothing was changed: {cause}")
 
 
 def check(operation: operations.Operation | operations.Unique) -> None:

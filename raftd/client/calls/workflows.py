@@ -16,7 +16,7 @@ from raftd.client.calls.base import Call, Page
 from raftd.client.calls.puts import JobOptions, KeyedOptions, PutOptions, check_options
 from raftd.client.core.connection import log
 from raftd.client.core.reservations import Reservation
-from raftd.client.errors import ALLOWANCE_USED_UP, NotFound, Refused, ResultGone, TubeFull
+from raftd.client.errors import NotFound, Refused, ResultGone, TubeFull
 from raftd.client.results import GroupStats, HasBody, JobResult
 from raftd.client.retry import Duration
 from raftd.limits import MAX_GROUPS_LISTED
@@ -103,8 +103,6 @@ def _reject_step(step: operations.DeleteAndPut, reply: object) -> None:
             parents = dict.fromkeys(str(put.parent) for put in step.puts if put.parent)
             kind: type[Refused] = NotFound
             problem = f"job {' or '.join(parents)} is not a parent that still waits"
-        case r.OutOfMemory():
-            kind, problem = TubeFull, ALLOWANCE_USED_UP
         case r.TubeFull():
             tubes = dict.fromkeys(repr(put.tube) for put in step.puts)
             kind, problem = TubeFull, f"tube {' or '.join(tubes)} is full (policy limit reached)"

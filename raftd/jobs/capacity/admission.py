@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from raftd.jobs.auth import quotas
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity import allowances, old_levels
+from raftd.jobs.capacity import allowances, old_levels, released_clients
 from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import overflow_and_dead_letters
 from raftd.jobs.state import Queue
 from raftd.schema import replies as r
 from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
+from raftd.schema.operations import Put
 
 
 def find_payer(queue: Queue, session: AnySession) -> User | None:
@@ -30,6 +31,24 @@ def is_follow_up(queue: Queue, session: AnySession, claim: bool | None = None) -
     if claim is None:
         return session.reserved.count > 0
     return claim and queue.access.may_work(session.login, queue.now_ms)
+
+
+def rejects_producers(queue: Queue) -> bool:
+    """Return whether producers are rejected, however little space they need."""
+    return queue.is_disk_space_low or queue.low_memory.is_low
+
+
+def is_from_producer(queue: Queue, session: AnySession | None, put: object) -> bool:
+    """Return whether a put is neither started work nor a value.
+
+    A gateway calls this before the put is in the log, so its `session` may not exist yet.
+    """
+    claim = None
+    if isinstance(put, Put):
+        if put.unique is not None and released_clients.is_value(put):
+            return queue.level < ADMISSION_LEVEL
+        claim = put.is_follow_up
+    return not (claim if session is None else is_follow_up(queue, session, claim))
 
 
 def admit_put(
@@ -65,6 +84,7 @@ def admit(
         return r.JobTooBig()
     usage, memory_bytes = queue.usage, cost.memory_bytes
     is_near_limit = 0 < queue.space.limit_bytes < usage.queue_bytes + memory_bytes
+    # This is `rejects_producers`, without the cost of a call for each put.
     if (is_near_limit or queue.is_disk_space_low or queue.low_memory.is_low) and (
         rejection := _check_space(queue, cost, is_started, is_trial=run is not None)
     ):

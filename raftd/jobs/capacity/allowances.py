@@ -41,6 +41,11 @@ def share_of(limit_bytes: int, sixteenths: int) -> int:
     return limit_bytes * sixteenths // 16
 
 
+def is_near_limit(used_bytes: int, limit_bytes: int, was_low: bool) -> bool:
+    """Return whether memory is low. A `limit_bytes` of 0 means no limit."""
+    return 0 < limit_bytes * (SUFFICIENT_PERCENT if was_low else 100) <= used_bytes * 100
+
+
 def fit_in_tubes(tubes: Mapping[str, Tube], growth: Mapping[str, tuple[int, int]]) -> bool:
     """Return whether the `growth` fits in the allowances of the `tubes` that have a policy."""
     return all(name not in tubes or fits_allowance(tubes[name], *growth[name]) for name in growth)

@@ -12,6 +12,7 @@ from raftd.jobs.capacity import (
     memory_estimate,
     upgrade_sweep,
 )
+from raftd.jobs.capacity.allowances import WORK_SHARE
 from raftd.jobs.capacity.budgets import Excess, weigh
 from raftd.jobs.capacity.kept_data_removal import MAX_REMOVALS, MAX_RENEWALS
 from raftd.jobs.state import Queue
@@ -44,12 +45,7 @@ def end_entry(queue: Queue, size_before_bytes: int, large_before_bytes: int) -> 
         ) and next(steps, False):
             removals -= 1
         memory_estimate.measure(queue)
-    space, usage = queue.space, queue.usage
-    if usage.has_rejected or queue.low_memory.is_low or 0 < space.limit_bytes <= usage.queue_bytes:
-        memory_and_disk_limits.update(queue)
-    if space.is_exhausted:
-        allowance_bytes = space.max_stored_bytes - space.memory_base_bytes
-        space.is_exhausted = memory_and_disk_limits.is_allowance_half_used(queue, allowance_bytes)
+    memory_and_disk_limits.update(queue, WORK_SHARE)
     queue.upkeep_due_ms = find_next_due_ms(queue) if has_upkeep else None
 
 

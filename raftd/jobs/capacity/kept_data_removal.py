@@ -87,6 +87,7 @@ def drop_largest_set(queue: Queue, holding: Holding, resource: Resource) -> None
     """Drop a set, and record that where its parent or chord will find it."""
     _, key = cast(tuple[int, SetKey], holding.items[resource].max())
     dropped = queue.sets.by_key[key]
+    queue.observer.set_dropped(dropped, resource)
     queue.sets.drop(dropped)
     queue.kept.evicted["set"] += 1
     tube, name = key

@@ -70,7 +70,16 @@ def restrict_growth(queue: Queue, limit_bytes: int) -> LowMemory:
     return LowMemory(True, max_tubes, queue.clients.errors.size_bytes + allowance_bytes)
 
 
-def update(queue: Queue) -> None:
+def update(queue: Queue, work_share: int) -> None:
+    """Start or end the restrictions after an entry. Started work has `work_share` sixteenths."""
+    space, usage = queue.space, queue.usage
+    if usage.has_rejected or queue.low_memory.is_low or 0 < space.limit_bytes <= usage.queue_bytes:
+        _update_memory(queue)
+    if space.is_exhausted:
+        space.is_exhausted = _is_allowance_half_used(queue, share_of(space.limit_bytes, work_share))
+
+
+def _update_memory(queue: Queue) -> None:
     """Restrict growth when the queue reaches the limit, and until it is well below the limit."""
     space, usage = queue.space, queue.usage
     usage.has_rejected = False
@@ -84,7 +93,7 @@ def update(queue: Queue) -> None:
         space.memory_base_bytes = space.limit_bytes
 
 
-def is_allowance_half_used(queue: Queue, memory_bytes: int) -> bool:
+def _is_allowance_half_used(queue: Queue, memory_bytes: int) -> bool:
     """Return whether started work uses half of its `memory_bytes`, or of its allowance on disk."""
     space, usage = queue.space, queue.usage
     return (

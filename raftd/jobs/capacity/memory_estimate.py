@@ -82,6 +82,12 @@ def estimate_shared_bytes(queue: Queue) -> int:
     return measure(queue, Usage()).job_bytes + queue.kept.size_bytes
 
 
+def estimate_uncounted_bytes(queue: Queue) -> int:
+    """Return the memory of the kept data that does not count toward the limit."""
+    usage = measure(queue, Usage())
+    return queue.kept.size_bytes - (usage.queue_bytes - usage.job_bytes)
+
+
 def estimate_bytes(queue: Queue) -> int:
     """Return the memory that the state uses on this node, with audit log and buffered bodies."""
     records = len(queue.access.records) + len(queue.access.tube_audit_records)

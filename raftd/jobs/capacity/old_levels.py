@@ -35,12 +35,18 @@ from raftd.jobs.policies import overflow_and_dead_letters
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import parents_and_replacements
 from raftd.schema import replies as r
+from raftd.schema.commands import Evict, LowMemory
 from raftd.schema.levels import ADMISSION_LEVEL, VERSION_0_3_LEVEL
 from raftd.schema.operations import Delete, Put
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, VALUE_DELAY_S
 
 # Divisors of the memory limit: the allowance for started work, and the shares of kept data.
 _WORK_DIVISOR, _MAX_KEPT_DIVISOR, _MIN_KEPT_DIVISOR = 4, 2, 8
+#: Below level 9, while memory is low, idempotency keys and results are each reduced to this
+#: fraction of the limit. Otherwise an empty queue could reject puts forever.
+_RETAINED = 1 / 4
+#: Maximum number of keys, and of results, that one `Evict` removes.
+_MAX_EVICTIONS = 2_000
 
 # -- admission ----------------------------------------------------------------------------------
 
@@ -119,6 +125,11 @@ def check_unique_put(queue: Queue, payer: User | None, cost: Cost) -> Rejection 
     return admit(queue, payer and payer.copy(), replace(cost, growth={}), False)
 
 
+def admit_plan(queue: Queue, growth_bytes: int) -> Rejection | None:
+    """Admit the growth of a schedule below level 9."""
+    return r.OutOfMemory() if queue.is_memory_low and growth_bytes > 0 else None
+
+
 def add_result(queue: Queue, cost: Cost, job: Job, result: bytes) -> None:
     """Add the result of `job` to `cost`, if its tube retains it."""
     if job.tube.policy is not None and job.tube.policy.retain_ms:
@@ -154,21 +165,40 @@ def add_value(
             cost.disk_bytes -= len(old.body)
 
 
+# -- the leader's entries below level 9 ---------------------------------------------------------
+
+
+def find_memory_entry(queue: Queue, limit_bytes: int) -> LowMemory | Evict | None:
+    """Return the entry that the state requires under the memory limit, or None."""
+    used_bytes = memory_estimate.estimate_shared_bytes(queue)
+    if not allowances.is_near_limit(used_bytes, limit_bytes, queue.is_memory_low):
+        return LowMemory(False) if queue.is_memory_low else None
+    if not queue.is_memory_low:
+        return memory_and_disk_limits.restrict_growth(queue, limit_bytes)
+    max_bytes, finished = int(limit_bytes * _RETAINED), queue.policies.finished
+    keys = _count_excess(len(queue.keys.used), queue.keys.bytes, max_bytes)
+    result_bytes = len(finished.jobs) * sizes.RESULT + finished.bytes
+    results = _count_excess(len(finished.jobs), result_bytes, max_bytes)
+    return Evict(keys, results) if keys or results else None
+
+
+def _count_excess(count: int, size_bytes: int, max_bytes: int) -> int:
+    """Return how many of `count` items to evict so that their size approaches `max_bytes`."""
+    if size_bytes <= max_bytes:
+        return 0
+    return min(count - count * max_bytes // size_bytes, _MAX_EVICTIONS)
+
+
 # -- the end of an entry at level 9 -------------------------------------------------------------
 
 
 def end_entry(queue: Queue, kept_before_bytes: int) -> None:
     """End an entry, at whose start the keys and unpinned results used `kept_before_bytes`."""
-    removals, space = kept_data_removal.MAX_REMOVALS, queue.space
+    removals = kept_data_removal.MAX_REMOVALS
     while removals and _remove_next_outdated(queue):
         removals -= 1
-    usage = memory_estimate.measure(queue)
-    if usage.has_rejected or queue.low_memory.is_low or 0 < space.limit_bytes <= usage.queue_bytes:
-        memory_and_disk_limits.update(queue)
-    if space.is_exhausted:
-        space.is_exhausted = memory_and_disk_limits.is_allowance_half_used(
-            queue, space.limit_bytes // _WORK_DIVISOR
-        )
+    memory_estimate.measure(queue)
+    memory_and_disk_limits.update(queue, 16 // _WORK_DIVISOR)
     if _weigh(queue, queue.kept.keys, queue.kept.results) > _find_share(queue):
         _evict(queue, removals, kept_before_bytes)
         memory_estimate.measure(queue)

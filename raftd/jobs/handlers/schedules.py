@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftd.jobs import placement
 from raftd.jobs.auth import audit, permissions, quotas
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity import admission, request_costs, sizes
+from raftd.jobs.capacity import admission, old_levels, request_costs, sizes
 from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.containers.schedule_table import Schedule, plan_bytes
 from raftd.jobs.model.job import JobState
@@ -127,7 +127,7 @@ def _admit_plan(
     """Admit the growth of the table of schedules. A plan that does not grow always passes."""
     growth_bytes = plan_bytes(plan) + (-plan_bytes(existing.plan) if existing else sizes.SCHEDULE)
     if queue.level < VERSION_0_4_LEVEL:
-        return r.OutOfMemory() if queue.is_memory_low and growth_bytes > 0 else None
+        return old_levels.admit_plan(queue, growth_bytes)
     if growth_bytes <= 0:
         return None
     cost = Cost(other_bytes=plan_bytes(plan), memory_bytes=growth_bytes)

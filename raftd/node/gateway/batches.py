@@ -95,13 +95,9 @@ class Gateway:
         self.sessions: dict[int, CommandQueue] = {}
         #: Total size of the commands awaiting a reply.
         self.pending_bytes = 0
-        #: Whether puts are rejected for lack of disk space. The state machine would also reject
-        #: them, but only after they have taken space in the log.
-        self.is_disk_space_low = False
-        #: Whether puts are rejected because a node has reached its memory limit.
-        self.is_memory_low = False
-        #: Called with a session's number and its put while memory or disk space is low.
-        self.may_pass_limits: Callable[[int, object], bool] = lambda number, put: False
+        #: While producers are rejected: a function that recognizes their puts, given the session's
+        #: number. The state machine would reject them too, but after they have taken log space.
+        self.rejects_early: Callable[[int, object], bool] | None = None
         #: Time from the creation of a batch until it is applied here, in seconds.
         self.commit_s = Histogram(LATENCIES)
         #: Number of commands in a batch.
@@ -174,21 +170,26 @@ class Gateway:
         self._reply_budget.spend(steps)
         return True
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the commands that await a reply leave no room for puts."""
+        return self.pending_bytes >= self._limits.gateway_bytes
+
     def rejects(self, command: Command) -> bool:
         """Return whether `command` is a put that must be rejected for lack of memory or disk space.
 
         A put with an idempotency key is rejected only if the gateway is full: it may be a retry of
-        a put that already succeeded. Only the state machine can determine that. The same applies to
-        a put for which `may_pass_limits` is true.
+        a put that already succeeded. Only the state machine can determine that.
         """
-        is_full = self.pending_bytes >= self._limits.gateway_bytes
-        if not (is_full or self.is_disk_space_low or self.is_memory_low):
+        if self.rejects_early is None and self.pending_bytes < self._limits.gateway_bytes:
             return False
         put = getattr(command, "what", command)
         if not isinstance(put, Put | PutRun | PutMany | PutUnique | operations.Put):
             return False
+        if self.rejects_early is None or self.is_full:
+            return True
         has_key = not isinstance(put, Put | PutRun) and bool(put.key)
-        return is_full or not (has_key or self.may_pass_limits(command.session, put))
+        return not has_key and self.rejects_early(command.session, put)
 
     # -- sessions -----------------------------------------------------------------------------
 

@@ -6,5 +6,4 @@ state: a new leader continues from the replicated state.
 
 Read `forwards.py` for clients' batches, then `timers.py` and `proposals.py` for the leader's own
 entries. `schedules.py` proposes scheduled jobs at the times that `cron.py` computes.
-`memory_proposals.py` decides on the entries that enforce the memory limit.
 """

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftd.errors import Overloaded
+from raftd.jobs.capacity import old_levels
 from raftd.jobs.capacity.allowances import DISK_MINIMUM_DIVISOR
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MIN_FREE_DISK_BYTES, TICK_MS
 from raftd.node.config import NodeConfig
-from raftd.node.leader.memory_proposals import find_memory_change
 from raftd.node.peers.admission import Admission
 from raftd.node.peers.feature_levels import FeatureLevels
 from raftd.node.peers.rollback_detection import Positions
@@ -25,10 +25,13 @@ from raftd.schema.commands import (
     DiskLimit,
     DiskSpace,
     Features,
+    MemoryLimit,
+    Payload,
     Settings,
     encode_payload,
 )
 from raftd.schema.levels import (
+    ADMISSION_LEVEL,
     BUDGETS_LEVEL,
     FEATURE_LEVEL,
     VERSION_0_3_LEVEL,
@@ -168,10 +171,15 @@ class LeaderProposals:
         """Propose the next change that the limits require, once the last one is applied."""
         if machine.level < VERSION_0_3_LEVEL or machine.applied_index < self._limit_index:
             return
-        memory_change = find_memory_change(machine, self._positions.find_memory_limit())
-        change = memory_change or self._find_disk_change(machine)
+        change = self._find_memory_change(machine) or self._find_disk_change(machine)
         if change is not None and try_propose(self._raft, encode_payload(change)):
             self._limit_index = self._raft.log.last_index
+
+    def _find_memory_change(self, machine: StateMachine) -> Payload | None:
+        limit, space = self._positions.find_memory_limit(), machine.space
+        if machine.level < ADMISSION_LEVEL:
+            return old_levels.find_memory_entry(machine, limit.size_bytes)
+        return None if limit == MemoryLimit(space.limit_bytes, space.limit_node) else limit
 
     def _find_disk_change(self, machine: StateMachine) -> DiskLimit | None:
         size_bytes = self._positions.find_disk_limit()

@@ -7,10 +7,12 @@ Every node applies every job event, so each node observes the whole cluster. `jo
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from itertools import islice
 from typing import TypeVar
 
+from raftd.jobs.capacity.largest_holders import describe_set
+from raftd.jobs.containers.result_sets import ResultSet
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
@@ -39,6 +41,8 @@ _MAX_STARTS = 50_000
 _MAX_READY_TIMES = 25_000
 #: The maximum number of jobs that are known to be the retries of frameworks (up to 5 MB).
 MAX_RETRIES = 10_000
+#: The maximum number of dropped sets that wait to be logged.
+MAX_DROPPED_SETS = 20
 
 #: The bucket of each duration below `_SHORT_MS`, because a binary search is slower.
 _SHORT_MS = 2_000
@@ -65,6 +69,8 @@ class JobObserver(MeasurementListener):
     def __init__(self, machine: StateMachine) -> None:
         self.outcomes = Outcomes()
         self.errors = RecentErrors()
+        #: The description of each dropped set, and the resource that it has lacked.
+        self.dropped_sets: deque[tuple[str, str]] = deque(maxlen=MAX_DROPPED_SETS)
         #: For the job of a framework's retry: the number of earlier attempts, and the last error
         #: in UTF-8.
         self.retries: OrderedDict[int, tuple[int, bytes]] = OrderedDict()
@@ -146,6 +152,10 @@ class JobObserver(MeasurementListener):
             self._ready_times[job.id] = now_ms
             if len(self._ready_times) > _MAX_READY_TIMES:
                 self._ready_times.popitem(last=False)
+
+    def set_dropped(self, dropped: ResultSet, resource: str) -> None:
+        tube, name = describe_set(self._machine, dropped)
+        self.dropped_sets.append((f"the results of the set {name!r} in tube {tube!r}", resource))
 
     def job_moved(self, source: Tube, target: Tube) -> None:
         self.outcomes.pending[source.name].moved_out += 1

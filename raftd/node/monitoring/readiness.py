@@ -16,7 +16,7 @@ def find_unready_reason(node: Node, is_draining: bool, needs_leader: bool = True
     raft = node.raft
     if is_draining:
         return "the node is draining"
-    if node.is_disk_full:
+    if node.overload.is_disk_full:
         return DISK_FULL
     if node.is_diverged:
         return DIVERGED

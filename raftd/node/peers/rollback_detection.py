@@ -94,7 +94,10 @@ class Positions:
             )
 
     def find_memory_limit(self) -> MemoryLimit:
-        """Return the smallest known memory limit of a member. Its size is 0 if there is none."""
+        """Return the smallest known memory limit of a member. Its size is 0 if there is none.
+
+        It includes the members that are down, which could otherwise not catch up when they return.
+        """
         config, space = self._node.config, self._node.machine.space
         # An earlier leader may have known the limit of a member that has been down since.
         limits = {space.limit_node: space.limit_bytes}
@@ -110,6 +113,13 @@ class Positions:
         limits = {node: known.disk_limit_bytes for node, known in self.known.items()}
         limits[self._node.config.node] = self._node.disk_limit_bytes
         return majority_value(self._node.raft.membership.voter_sets, limits)
+
+    def find_low_disks(self) -> tuple[int, ...]:
+        """Return the members that are known to be low on disk space."""
+        raft = self._node.raft
+        is_low = {node: known.is_low_on_disk for node, known in self.known.items()}
+        is_low[raft.node] = raft.is_low_on_disk
+        return tuple(sorted(node for node in raft.membership.members if is_low.get(node)))
 
     def poll(self, now_ms: int) -> None:
         """Report and store positions if that is due. Call this several times per second."""
@@ -131,7 +141,7 @@ class Positions:
     def _report(self) -> None:
         node, raft = self._node, self._node.raft
         index = min(raft.log.commit_index, raft.log.durable_index)
-        limits = node.config.max_memory_bytes, node.disk_limit_bytes
+        limits = node.config.max_memory_bytes, node.disk_limit_bytes, raft.is_low_on_disk
         position = Position(self._started_us, raft.incarnation, index, *limits)
         for peer in raft.peers:
             if self._levels.find(peer) >= VERSION_0_3_LEVEL:

@@ -162,11 +162,11 @@ class Compaction:
             or self._raft.is_installing
             or self._incoming.is_receiving
         )
-        was_low, was_full = self._space.is_low, self._node.is_disk_full
+        was_low, was_full = self._space.is_low, self._raft.room.is_full
         self._space.update(self._next_snapshot_bytes, is_idle)
         if newest is None or self._raft.is_installing:
             return
-        if self._node.is_disk_full and not was_full:
+        if self._raft.room.is_full and not was_full:
             self._store.end_segment()
             self._purge(newest)
         elif (self._space.is_low and not was_low) or (
@@ -279,7 +279,7 @@ class Compaction:
     @property
     def _is_due(self) -> bool:
         if self._retry_tick is not None:
-            if self._node.is_disk_full and self._log_bytes == self._taken_log_bytes:
+            if self._raft.room.is_full and self._log_bytes == self._taken_log_bytes:
                 return False  # the state has not changed since it did not fit
             return self._raft.tick_count >= self._retry_tick
         if self.repair.is_snapshot_due:

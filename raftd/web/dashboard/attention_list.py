@@ -14,6 +14,7 @@ from typing import Literal, NamedTuple, get_args
 from msgspec import Struct
 
 from raftd.common.clock import Clock
+from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
 from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
@@ -26,6 +27,7 @@ from raftd.web.dashboard.attention_rules import (
     Symptom,
     TubeExamination,
     check_node,
+    check_overload,
     check_schedule,
 )
 from raftd.wire.peer import PeerStatusReply
@@ -186,9 +188,13 @@ class Attention:
         return AttentionView(concerns[:MAX_CONCERNS], max(len(names), len(concerns)) > MAX_CONCERNS)
 
     def _find_nodes(self, statuses: Mapping[int, PeerStatusReply | None]) -> Iterator[Concern]:
-        kept_bytes, config = self._node.machine.kept.size_bytes, self._node.config
+        kept_bytes, overload = estimate_uncounted_bytes(self._node.machine), self._node.overload
         for node, status in statuses.items():
-            if symptoms := check_node(status, kept_bytes, config.min_free_disk_bytes):
+            symptoms = [
+                *check_overload(overload, node),
+                *check_node(status, kept_bytes, self._node.config.min_free_disk_bytes),
+            ]
+            if symptoms:
                 yield Concern("node", str(node), symptoms)
 
     def _find_schedules(self, permissions: Permissions) -> Iterator[Concern]:

@@ -14,9 +14,11 @@ from typing import Literal
 from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
+from raftd.jobs.capacity.largest_holders import NEAR_LIMIT_SHARE
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.history import NodeHistory
+from raftd.node.overload import Overload
 from raftd.schema.figures import Figures
 from raftd.schema.policy import NO_POLICY
 from raftd.web.v1.tube_listing import find_oldest_ready
@@ -50,8 +52,6 @@ URGENT_LIMIT_S = 3_600
 MAX_FORECAST_S = 7 * 86_400
 #: The share of its limit at which a tube counts as full, because its workers keep making room.
 FULL_SHARE = 0.95
-#: The share of the memory limit that is reported, as in the alert `RaftdMemoryNearLimit`.
-HIGH_MEMORY_SHARE = 0.8
 #: The maximum number of groups of a tube that are searched for holds (about 0.2 ms). Large and old
 #: groups come first.
 MAX_GROUPS_SCANNED = 5_000
@@ -336,10 +336,20 @@ def check_schedule(skipped: int, skipping_s: float, late_s: float) -> Symptom | 
     return Symptom("schedule", "warning", text, detail, skipped)
 
 
+def check_overload(overload: Overload, node: int) -> list[Symptom]:
+    """Return the restrictions that a member causes."""
+    subject = "New jobs, even of running tasks," if overload.is_allowance_used_up else "New jobs"
+    return [
+        Symptom("node-limit", "critical", f"{subject} are rejected: {shortage.problem}.")
+        for shortage in overload.shortages
+        if node in shortage.nodes
+    ]
+
+
 def check_node(
     status: PeerStatusReply | None, kept_bytes: int, min_free_disk_bytes: int
 ) -> list[Symptom]:
-    """Examine a member. `status` is None if it does not reply. `kept_bytes` can be evicted."""
+    """Examine a member. `status` is None if it does not reply. `kept_bytes` does not count."""
     if status is None:
         return [Symptom("node-down", "critical", "The node is down or unreachable.")]
     found = []
@@ -349,7 +359,7 @@ def check_node(
             Symptom("node-limit", "critical" if status.is_low_on_disk else "warning", text)
         )
     share = ((status.memory_bytes or 0) - kept_bytes) / (status.max_memory_bytes or inf)
-    if share >= HIGH_MEMORY_SHARE:
+    if share >= NEAR_LIMIT_SHARE:
         text = f"The queue uses {_percent(share)} of the memory limit."
         level: Level = "critical" if share >= FULL_SHARE else "warning"
         found.append(Symptom("node-limit", level, text, "New jobs are rejected at the limit."))

@@ -384,7 +384,7 @@ class Summary:
 
     def _totals(self) -> SummaryTotals:
         machine, counts = self._node.machine, self._node.machine.counts
-        results = count_stored_results(machine)
+        results, overload = count_stored_results(machine), self._node.overload
         return SummaryTotals(
             *(
                 counts.urgent,
@@ -397,8 +397,8 @@ class Summary:
             machine.total_jobs,
             len(machine.tubes),
             len(machine.schedules.by_name),
-            machine.is_disk_space_low,
-            self._node.gateway.is_memory_low,
+            overload.disk is not None,
+            overload.memory is not None,
             counts.blocked,
             results,
         )

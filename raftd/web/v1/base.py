@@ -101,13 +101,16 @@ class QueueApi:
         if (level := self._node.machine.level) < FEATURE_LEVEL:
             await self._require(required_level(to_commands(0, operation, level)))
         with Exchange(self._node, self._clock, request.call, pool=self._pool) as exchange:
+            is_gateway_full = isinstance(operation, Put) and self._node.gateway.is_full
             reply = await exchange.perform(operation)
-        if isinstance(reply, OutOfMemory) and not isinstance(operation, Put):
-            detail = "The cluster is low on memory or disk space. Nothing was changed."
-            raise Rejected("overloaded", detail)
+        if isinstance(reply, OutOfMemory):
+            raise Rejected("overloaded", self._explain_no_space(is_gateway_full))
         if isinstance(reply, JobTooBig) and isinstance(operation, Delete | SetSchedule):
             raise Rejected("too-large", "The request exceeds the memory limit of the cluster.")
         return reply
+
+    def _explain_no_space(self, is_gateway_full: bool = False) -> str:
+        return f"The request was rejected: {self._node.explain_rejection(is_gateway_full).text}."
 
     async def _change_job(
         self,

@@ -251,10 +251,10 @@ class PutApi(QueueApi):
 
 
 def explain_no_room(reply: object) -> Rejected:
-    """Return the error for new jobs that did not fit into their tube or into the cluster."""
+    """Return the error for new jobs that are too large, or do not fit into their tube."""
     if isinstance(reply, r.TubeFull):
         return Rejected("tube-full", headers=RETRY_SOON)
-    return Rejected("job-too-large" if isinstance(reply, r.JobTooBig) else "overloaded")
+    return Rejected("job-too-large")
 
 
 def to_put(machine: StateMachine, tube: str, given: Sequence[JobFields]) -> operations.Put:

@@ -76,6 +76,9 @@ from raftd.wire.client.session import (
     SessionHello,
 )
 from raftd.wire.client.status import (
+    Holder,
+    NoSpace,
+    Resource,
     ScrubRequest,
     ScrubStatus,
     SnapshotFailures,
@@ -149,6 +152,7 @@ __all__ = [
     "GroupsRequest",
     "History",
     "HistoryRequest",
+    "Holder",
     "JobEvent",
     "JobFound",
     "JobInfo",
@@ -158,6 +162,7 @@ __all__ = [
     "Members",
     "MembersRequest",
     "NextRequest",
+    "NoSpace",
     "NodeHello",
     "NodeReply",
     "OperationRequest",
@@ -168,6 +173,7 @@ __all__ = [
     "Read",
     "RemoveMemberRequest",
     "Request",
+    "Resource",
     "ResultFound",
     "ResultRequest",
     "ScheduleInfo",

@@ -53,6 +53,7 @@ from raftd.wire.client.session import (
     SessionHello,
 )
 from raftd.wire.client.status import (
+    NoSpace,
     ScrubRequest,
     ScrubStatus,
     SnapshotFailures,
@@ -137,6 +138,7 @@ NodeReply = (
     | PoliciesFound
     | Status
     | SnapshotFailures
+    | NoSpace
     | Failed
     | Done
     | Members

@@ -7,10 +7,26 @@ from typing import Annotated, Literal
 import msgspec
 
 from raftd.schema.levels import Since
+from raftd.schema.replies import OutOfMemory
 from raftd.wire.client.base import BaseMessage, BaseRequest
 
 #: How a node's state compares with those of the other members (`node/peers/comparison`).
 Agreement = Literal["agrees", "diverged", "disputed", "not compared"]
+#: What a request has lacked. "gateway" is a node's buffer for uncommitted commands.
+Resource = Literal["memory", "disk", "gateway"]
+
+
+class NoSpace(OutOfMemory, frozen=True, tag=76):
+    """An `OutOfMemory` with its cause, which the client's node adds to the replicated reply.
+
+    `nodes` lack the `resource`, as far as they are known. `text` has the problem and its remedy.
+    """
+
+    since = 10
+
+    resource: Resource
+    nodes: tuple[int, ...]
+    text: str
 
 
 class StatusRequest(BaseRequest, frozen=True, tag=7):
@@ -66,6 +82,20 @@ class Status(BaseMessage, frozen=True, tag=40):
     is_insecure: bool = False
 
 
+class Holder(msgspec.Struct, frozen=True, array_like=True):
+    """A tube with `count` jobs, or its set `set_name` with `count` results.
+
+    `size_bytes` is the size of the tube's bodies, or all the space that the set takes.
+    """
+
+    since = 10
+
+    tube: str
+    set_name: str
+    count: int
+    size_bytes: int
+
+
 class SnapshotsRequest(BaseRequest, frozen=True, tag=35):
     """Request the node's snapshot failures. The node replies immediately.
 
@@ -84,9 +114,11 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     `longest_fork_pause_ms` is the longest event loop stall that included the fork for a snapshot.
     `blocked_jobs` counts the jobs that their groups withhold, which `Status.jobs` omits.
 
-    `kept_bytes` is the part of `memory_bytes` that can be evicted. This node applies the memory
-    limit of `limit_node`, `limit_bytes`. `is_allowance_used_up` means that even the requests of
-    running tasks are rejected. `is_disk_full` means that the node stores no entries.
+    `kept_bytes` is the part of `memory_bytes` that is kept data and does not count toward the
+    limit. This node applies the memory limit of `limit_node`, `limit_bytes`.
+    `is_allowance_used_up` means that even the requests of running tasks are rejected.
+    `is_disk_full` means that the node stores no entries. `disk_limit_bytes` is the cluster's disk
+    limit, or 0. `largest` is empty unless a limit is near or data has been evicted.
 
     `is_diverged` means that the node is being rebuilt. `disputed_with` are the nodes with another
     state, while no majority agrees.
@@ -107,6 +139,8 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     is_disk_full: Annotated[bool, Since(9)] = False
     is_diverged: Annotated[bool, Since(10)] = False
     disputed_with: Annotated[tuple[int, ...], Since(10)] = ()
+    disk_limit_bytes: Annotated[int, Since(10)] = 0
+    largest: Annotated[tuple[Holder, ...], Since(10)] = ()
 
 
 class ScrubRequest(BaseRequest, frozen=True, tag=41):

@@ -76,7 +76,7 @@ def test_put_after_disk_space_entry_in_log_is_rejected():
     cluster.run(1_500, lambda: cluster[cluster.leader].machine.is_disk_space_low)
     cluster.network.count_copies = None
     client = Client(cluster, node)
-    assert not cluster[node].gateway.is_disk_space_low
+    assert not cluster[node].overload.rejects_producers
     client.put(b"too late")
     assert cluster.run(3_000, lambda: bool(client.results))
     assert client.results == [r.OutOfMemory()]

@@ -80,7 +80,7 @@ def fill_follower(cluster: SimCluster, size: int = LARGE) -> tuple[int, list[int
     cluster.disks[node].capacity = 600 * KILO
     ids = put(cluster, cluster.leader, 800 * KILO, size)
     assert len(ids) == 800 * KILO // size
-    assert cluster.run(2_000, lambda: cluster.failures or cluster[node].is_disk_full)
+    assert cluster.run(2_000, lambda: cluster.failures or cluster[node].overload.is_disk_full)
     assert not cluster.failures
     return node, ids
 
@@ -238,7 +238,7 @@ def test_r37_leader_hands_over_before_its_disk_is_full():
     ids = put(cluster, other, 800 * KILO)
     assert len(ids) == 100
     assert cluster.leader != old
-    assert cluster.run(2_000, lambda: cluster[old].is_disk_full)
+    assert cluster.run(2_000, lambda: cluster[old].overload.is_disk_full)
     delete(cluster, other, ids)
     wait_until_caught_up(cluster, old)
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from raftd.jobs.capacity.allowances import SUFFICIENT_PERCENT
 from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
 from raftd.lab.sim.checks import Violation, history
 from raftd.lab.sim.checks.final.altered_state import check_altered_state
@@ -27,7 +28,6 @@ from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.model.queue import RESERVE
 from raftd.lab.sim.simulation import Simulation
 from raftd.node.leader.schedules import MISSED_AFTER_MS
-from raftd.node.monitoring.memory_use import SUFFICIENT_FRACTION
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import ReplicationState
 from raftd.raft.quorum import has_majority
@@ -467,7 +467,7 @@ class ConvergenceCheck:
                 return False
             used_bytes = machine.usage.queue_bytes
         if machine.is_memory_low:
-            return used_bytes >= min_bytes * SUFFICIENT_FRACTION
+            return used_bytes * 100 >= min_bytes * SUFFICIENT_PERCENT
         return used_bytes < max_bytes
 
     # -- final checks -------------------------------------------------------------------------

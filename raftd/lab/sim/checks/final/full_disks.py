@@ -43,7 +43,7 @@ def check_full_disks(sim: Simulation, nodes: list[int]) -> None:
     sim.note(f"filling the disks of nodes {small}")
     _fill(sim, nodes, max(sim.disks[node].capacity or 0 for node in small), random)
     sim.run_for(random.choice((1, 3 * sim.options.election_timeout_ms)))
-    if any(sim.running[node].node.is_disk_full for node in small):
+    if any(sim.running[node].node.overload.is_disk_full for node in small):
         sim.count_event("(full disk at the end)")
     if sim.options.has_large_bodies:
         node, numbers = random.choice(nodes), tuple(random.sample(range(1 << 30), 4))
@@ -98,7 +98,7 @@ def _send(
     """Send commands to a node that is not full. Return the replies, and None if it disconnects."""
 
     def find_serving() -> list[int]:
-        return [node for node in nodes if not sim.running[node].node.is_disk_full]
+        return [node for node in nodes if not sim.running[node].node.overload.is_disk_full]
 
     sim.wait(_TIMEOUT_MS, lambda: bool(find_serving()), lambda: "I56: all nodes stay full")
     process = sim.running[max(find_serving(), key=lambda node: sim.disks[node].free(""))]
@@ -133,6 +133,6 @@ def _has_recovered(sim: Simulation, node_id: int) -> bool:
     return (
         node.machine.applied_index == sim.checks.committed.last_index
         and node.is_gateway_open
-        and not node.is_disk_full
+        and not node.overload.is_disk_full
         and (is_memory_low or not node.machine.is_disk_space_low)
     )

@@ -1,0 +1,57 @@
+"""The tubes and the sets of results that take most space, for operators."""
+
+from __future__ import annotations
+
+from heapq import nlargest
+from operator import attrgetter
+
+from raftd.jobs.capacity.budgets import weigh
+from raftd.jobs.containers.result_sets import BY_DISK, BY_MEMORY, ResultSet
+from raftd.jobs.model.tube import Tube
+from raftd.jobs.state import Queue
+
+#: The share of a limit that is reported, as in the alert `RaftdMemoryNearLimit`.
+NEAR_LIMIT_SHARE = 0.8
+#: The number of tubes, and of sets, that are chosen for each of memory and disk space.
+_COUNT = 3
+
+
+def is_space_tight(queue: Queue) -> bool:
+    """Return whether the queue is near one of its limits, or data has ever been evicted."""
+    space, usage = queue.space, queue.usage
+    disk_bytes = usage.disk_bytes + weigh(queue.kept.sets, "disk")
+    return (
+        0 < space.limit_bytes * NEAR_LIMIT_SHARE <= usage.queue_bytes
+        or 0 < space.disk_limit_bytes * NEAR_LIMIT_SHARE <= disk_bytes
+        or any(queue.kept.evicted.values())
+    )
+
+
+def find_tubes(queue: Queue) -> list[Tube]:
+    """Return the tubes with most jobs, and then those with most bytes. This scans all tubes."""
+    tubes = queue.tubes.values()
+    found = (nlargest(_COUNT, tubes, key=attrgetter(size)) for size in ("jobs", "bytes"))
+    return list(dict.fromkeys(tube for largest in found for tube in largest if tube.jobs))
+
+
+def find_sets(queue: Queue) -> list[ResultSet]:
+    """Return the largest sets in memory and on disk, ordered by their whole size."""
+    found: list[ResultSet] = []
+    for index in (BY_MEMORY, BY_DISK):
+        owners = (holding.items[index] for holding in queue.kept.sets.holdings.values())
+        last = (
+            items.at(position)
+            for items in owners
+            for position in range(max(0, items.count - _COUNT), items.count)
+        )
+        found += (queue.sets.by_key[key] for _, key in nlargest(_COUNT, last))
+    return sorted(dict.fromkeys(found), key=lambda each: weigh(each, "disk"), reverse=True)
+
+
+def describe_set(queue: Queue, results: ResultSet) -> tuple[str, str]:
+    """Return the tube of a set's store or parent, and the name of the set."""
+    tube, name = results.key
+    if tube:
+        return tube, name
+    parent = queue.jobs.get(name)
+    return parent.tube.name if parent is not None else "", f"children of job {name}"

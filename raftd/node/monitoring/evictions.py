@@ -1,0 +1,42 @@
+"""The warnings about kept data that the cluster has evicted for lack of space."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftd.common.note import Note
+from raftd.limits import TICK_MS
+from raftd.node.monitoring.job_observer import MAX_DROPPED_SETS
+from raftd.node.overload import MANUAL
+from raftd.node.state import NodeState
+from raftd.schema.tube_purposes import describe_dropped_set
+
+#: Number of ticks in which the node logs one total and at most `MAX_DROPPED_SETS` sets.
+_PERIOD_TICKS = 60_000 // TICK_MS
+
+
+class EvictionLog:
+    """Logs each dropped set, and the number of all evictions."""
+
+    def __init__(self, node: NodeState, on_note: Callable[[Note], None]) -> None:
+        self._node = node
+        self._on_note = on_note
+        self._logged_total = sum(node.machine.kept.evicted.values())
+        self._logged_sets = 0
+        self._period_end_tick = 0
+
+    def poll(self) -> None:
+        node = self._node
+        total, tick = sum(node.machine.kept.evicted.values()), node.raft.tick_count
+        if total > self._logged_total and tick >= self._period_end_tick:
+            text = (
+                f"evicted {total - self._logged_total:,} results, errors and idempotency keys "
+                f"early: add memory or disk space, or keep fewer results ({MANUAL})"
+            )
+            self._on_note(Note(text, is_warning=True))
+            self._logged_total, self._logged_sets = total, 0
+            self._period_end_tick = tick + _PERIOD_TICKS
+        dropped = node.job_events.observer.dropped_sets
+        while dropped and self._logged_sets < MAX_DROPPED_SETS:
+            self._on_note(Note(describe_dropped_set(*dropped.popleft()), is_warning=True))
+            self._logged_sets += 1

@@ -1,0 +1,168 @@
+"""The restrictions on a node that lacks memory or disk space (docs/sizing.md: Limits).
+
+The state machine decides for the cluster (`raftd/jobs/capacity`), and each node watches its own
+disk (`snapshots/disk_space.py`) and memory. `OverloadMonitor` combines them into one value,
+`Overload`, which the gateway, the log, rejections, the status, metrics and the dashboard all use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raftd.common.note import Note
+from raftd.jobs.capacity import admission
+from raftd.jobs.capacity.allowances import is_near_limit
+from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
+from raftd.node.peers.rollback_detection import Positions
+from raftd.node.state import NodeState
+from raftd.raft.membership import format_nodes
+from raftd.schema.levels import ADMISSION_LEVEL, VERSION_0_3_LEVEL
+from raftd.wire.client import NoSpace, Resource
+
+MANUAL = "see `raftd docs sizing limits`"
+_REMEDIES: dict[Resource, str] = {
+    "memory": f"delete jobs or raise max_memory_bytes ({MANUAL})",
+    "disk": f"delete jobs or free up disk space ({MANUAL})",
+    "gateway": "try again later, or send fewer puts at a time (see `raftd docs slow-puts`)",
+}
+
+
+class Shortage(NamedTuple):
+    """A resource that is used up on `nodes`. `limit_bytes` is the limit of memory."""
+
+    resource: Resource
+    nodes: tuple[int, ...]
+    problem: str
+    limit_bytes: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.problem}; {_REMEDIES[self.resource]}"
+
+
+class Overload(NamedTuple):
+    """The current restrictions. Producers are rejected while `memory` or `disk` is set."""
+
+    memory: Shortage | None = None
+    disk: Shortage | None = None
+    #: Whether started work has been rejected too, and the queue has not shrunk since.
+    is_allowance_used_up: bool = False
+    #: Whether this node stores no entries for lack of disk space, and so serves no clients.
+    is_disk_full: bool = False
+
+    @property
+    def shortages(self) -> list[Shortage]:
+        return [shortage for shortage in (self.memory, self.disk) if shortage]
+
+    @property
+    def rejects_producers(self) -> bool:
+        return bool(self.memory or self.disk)
+
+
+class OverloadMonitor:
+    """Computes the `Overload` of `node`, applies it to the gateway, and logs its changes."""
+
+    def __init__(
+        self, node: NodeState, positions: Positions, on_note: Callable[[Note], None]
+    ) -> None:
+        self._node = node
+        self._positions = positions
+        self._on_note = on_note
+        #: Whether this node has reached its own memory limit.
+        self._is_at_limit = False
+        #: Whether it therefore rejects puts, even if the cluster does not.
+        self._rejects_alone = False
+        self._applied = Overload()
+        self._apply()
+
+    def find(self) -> Overload:
+        """Return the current restrictions."""
+        node, machine = self._node, self._node.machine
+        memory = None
+        if machine.is_memory_low:
+            memory = _lack_memory(machine.space.limit_node, machine.space.limit_bytes)
+        elif self._rejects_alone:
+            memory = _lack_memory(node.config.node, node.config.max_memory_bytes)
+        disk = self._lack_disk() if machine.is_disk_space_low else None
+        return Overload(memory, disk, machine.space.is_exhausted, node.raft.room.is_full)
+
+    def _lack_disk(self) -> Shortage:
+        nodes = self._positions.find_low_disks()
+        problem = "too few nodes have free disk space"
+        if self._node.machine.level < VERSION_0_3_LEVEL:
+            problem += " or memory"
+        elif nodes:
+            problem += f": it is low on node{'s' * (len(nodes) > 1)} {format_nodes(nodes)}"
+        return Shortage("disk", nodes, problem)
+
+    def explain_rejection(self, is_gateway_full: bool) -> NoSpace:
+        """Return the cause of an `OutOfMemory` reply that has just arrived."""
+        number, space = self._node.config.node, self._node.machine.space
+        shortages = self.find().shortages
+        if is_gateway_full:
+            problem = f"the buffer of node {number} for uncommitted commands is full"
+            shortages = [Shortage("gateway", (number,), problem)]
+        elif not shortages:  # a large request is rejected before small ones are
+            problem = f"the request does not fit in the free memory of node {space.limit_node}"
+            shortages = [Shortage("memory", (space.limit_node,), problem)]
+        return NoSpace(shortages[0].resource, shortages[0].nodes, "; ".join(map(str, shortages)))
+
+    def poll(self) -> None:
+        """Compare this node's memory use with its limit. Call this several times per second."""
+        node, machine = self._node, self._node.machine
+        used_bytes, limit_bytes = node.memory_bytes, node.config.max_memory_bytes
+        if machine.level >= ADMISSION_LEVEL:
+            used_bytes -= estimate_uncounted_bytes(machine)
+        is_low = is_near_limit(used_bytes, limit_bytes, self._is_at_limit)
+        if is_low != self._is_at_limit:
+            self._is_at_limit = is_low
+            state = "low" if is_low else "sufficient again"
+            text = (
+                f"memory is {state}: the queue uses {used_bytes >> 20} of {limit_bytes >> 20} MiB"
+            )
+            self._on_note(Note(text, is_low))
+        buffer_bytes = node.config.limits.resident_body_bytes + node.max_job_size
+        has_unwritten_bodies = machine.bodies.resident_bytes > buffer_bytes
+        is_old = machine.level < VERSION_0_3_LEVEL
+        self._rejects_alone = is_low and (is_old or has_unwritten_bodies)
+        # The leader reacts to this as to low disk space. Older leaders do not know this node's
+        # limit, and no leader knows about the bodies that this node has no room to write.
+        node.raft.is_low_on_memory = self._rejects_alone and (is_old or node.raft.is_low_on_disk)
+        self._apply()
+
+    def state_changed(self) -> None:
+        """Follow the state machine without waiting for the next poll."""
+        if self._node.gateway.rejects_early or admission.rejects_producers(self._node.machine):
+            self._apply()
+
+    def _apply(self) -> None:
+        old, new = self._applied, self.find()
+        self._applied = new
+        self._node.gateway.rejects_early = self._is_from_producer if new.rejects_producers else None
+        for before, after, name in (
+            (old.memory, new.memory, "memory"),
+            (old.disk, new.disk, "disk space"),
+        ):
+            if after and not before:
+                self._on_note(Note(f"rejecting puts: {after}", is_warning=True))
+            elif before and not after:
+                self._on_note(Note(f"no longer rejecting puts for lack of {name}"))
+        # A large request can be rejected while the allowance is mostly unused, and is not logged.
+        if new.is_allowance_used_up and not old.is_allowance_used_up:
+            text = (
+                "running tasks have used up their allowance: raise max_memory_bytes, free disk "
+                f"space, or delete jobs ({MANUAL})"
+            )
+            self._on_note(Note(text, is_warning=True))
+
+    def _is_from_producer(self, number: int, put: object) -> bool:
+        machine = self._node.machine
+        row = machine.gateways.get(self._node.config.node)
+        session = None if row is None else row.sessions.get(number) or row.attached.get(number)
+        return admission.is_from_producer(machine, session, put)
+
+
+def _lack_memory(node: int, limit_bytes: int) -> Shortage:
+    """`node` is 0 below feature level 9, where the state does not record it."""
+    problem = f"{f'node {node}' if node else 'a node'} has reached its memory limit"
+    return Shortage("memory", (node,) if node else (), problem, limit_bytes)
