@@ -226,8 +226,8 @@ class AsyncJob(JobView):
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
         If `delay` is 0 or `unless_backoff` is true, the tube's backoff policy, if any, overrides
-        `delay`. If there is neither a delay nor a backoff, `default_backoff` selects a delay that
-        doubles with each attempt, from 0.1 to 10 seconds.
+        `delay`. If there is neither a delay nor a backoff, the default backoff applies from the
+        second failure on, or with `default_backoff` from the first.
 
         `error` is stored with the job, and so is `traceback`, by default that of the exception."""
         operation = o.Fail(
