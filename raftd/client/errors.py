@@ -42,7 +42,7 @@ class TooLarge(Refused):
 class TubeFull(Refused):
     """The tube is full or, with a subclass, the memory or the disk. Try again later.
 
-    Older nodes do not say whether they lack memory or disk space, and cause this class itself.
+    Older nodes do not distinguish memory from disk space, and cause this class itself.
     """
 
 

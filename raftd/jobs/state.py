@@ -34,10 +34,9 @@ from raftd.jobs.policies.retained_results import FinishedJobs
 from raftd.jobs.step_budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
 from raftd.jobs.tracking.job_details import Tracking
 from raftd.jobs.workflows.tables import Workflows
-from raftd.limits import MAX_ERROR_LENGTH, MAX_JOB_BYTES, SESSION_TIMEOUT_MS
+from raftd.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.schema import replies as r
 from raftd.schema.commands import LowMemory, Settings
-from raftd.schema.levels import BUDGETS_LEVEL
 from raftd.schema.operations import AttemptReport
 
 DEFAULT_TUBE = "default"
@@ -279,16 +278,6 @@ class Queue:
     def attempts(self, job: Job) -> int:
         """Return the number of failed attempts since the last reset."""
         return job.failures - self.policy_record(job).ignored_attempts
-
-    def store_error(self, id: int, error: str) -> None:
-        """Replace the job's last error. Below feature level 10, low memory can remove it."""
-        if error:
-            errors = self.clients.errors
-            errors[id] = error[:MAX_ERROR_LENGTH]
-            if self.level >= BUDGETS_LEVEL:
-                self.count_errors(id)
-            elif self.is_memory_low and errors.size_bytes > self.low_memory.max_error_bytes:
-                del errors[id]
 
     def count_errors(self, id: int, owner: str | None = None) -> None:
         """Count the job's error and failed attempts as kept data, after they have changed.

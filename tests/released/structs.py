@@ -55,7 +55,7 @@ def find_structs() -> dict[str, type[Any]]:
     arrays = [kind for kind in _subclasses(msgspec.Struct) if kind.__struct_config__.array_like]
     own = [kind for kind in arrays if kind.__module__.startswith(_PACKAGES)]
     bases = {base for kind in own for base in kind.__mro__[1:]}
-    concrete = [kind for kind in own if kind not in bases]
+    concrete = [k for k in own if k not in bases or isinstance(k.__struct_config__.tag, int)]
     return {f"{kind.__module__}.{kind.__qualname__}": kind for kind in (*concrete, *TUPLES, *NAMED)}
 
 

@@ -1,4 +1,4 @@
-"""What rejections, the status, the metrics and the log say about a lack of space."""
+"""Test how rejections, the status, the metrics and the log report a lack of space."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def connect(listeners, node=1, level=FEATURE_LEVEL, **hello):
 
 
 def connect_users(listeners, right):
-    """Return the clients of an administrator, and of a user who has only `right`."""
+    """Return the clients of an administrator, and of a user with only `right`."""
     make_users(listeners, TOKEN)
     token, grant = g.AddToken("ann", "t", hash_token("ann")), g.Grant(right, g.ALL_TUBES)
     change_access(listeners, TOKEN, g.AddUser("ann"), token, g.AddGrant("ann", grant))

@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.capacity.allowances import MIN_SHARE, OUTCOMES_DIVISOR, SUFFICIENT_PERCENT, share_of
+from raftd.jobs.capacity.allowances import (
+    MIN_SHARE,
+    OUTCOMES_DIVISOR,
+    SUFFICIENT_PERCENT,
+    Space,
+    share_of,
+)
 from raftd.jobs.capacity.budgets import weigh
 from raftd.jobs.state import Queue
 from raftd.schema.commands import DiskLimit, DiskSpace, LowMemory, MemoryLimit
@@ -41,6 +47,11 @@ def restart_allowances(queue: Queue) -> None:
     space.is_exhausted = False
     if space.limit_bytes:
         _restart_memory_allowance(queue)
+
+
+def forget_limits(queue: Queue) -> None:
+    """Remove the limits and restrictions, when the state is prepared for another cluster."""
+    queue.is_disk_space_low, queue.low_memory, queue.space = False, LowMemory(False), Space()
 
 
 def size_outcomes(queue: Queue) -> None:

@@ -165,6 +165,21 @@ def add_value(
             cost.disk_bytes -= len(old.body)
 
 
+# -- errors -------------------------------------------------------------------------------------
+
+
+def limit_errors(queue: Queue, id: int) -> None:
+    """Remove the error that a job has just received, if low memory leaves no room for it."""
+    errors = queue.clients.errors
+    if queue.is_memory_low and errors.size_bytes > queue.low_memory.max_error_bytes:
+        del errors[id]
+
+
+def records_failures(queue: Queue) -> bool:
+    """Return whether a job's history receives its failed attempts."""
+    return queue.level >= VERSION_0_3_LEVEL and not queue.is_memory_low
+
+
 # -- the leader's entries below level 9 ---------------------------------------------------------
 
 
@@ -180,6 +195,16 @@ def find_memory_entry(queue: Queue, limit_bytes: int) -> LowMemory | Evict | Non
     result_bytes = len(finished.jobs) * sizes.RESULT + finished.bytes
     results = _count_excess(len(finished.jobs), result_bytes, max_bytes)
     return Evict(keys, results) if keys or results else None
+
+
+def apply_memory_entry(queue: Queue, entry: LowMemory | Evict) -> None:
+    if queue.level >= ADMISSION_LEVEL:
+        return
+    if isinstance(entry, LowMemory):
+        queue.low_memory = entry
+    else:
+        queue.keys.evict(entry.keys)
+        queue.policies.finished.evict(entry.results)
 
 
 def _count_excess(count: int, size_bytes: int, max_bytes: int) -> int:

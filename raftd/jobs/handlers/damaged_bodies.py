@@ -10,7 +10,7 @@ from raftd.jobs import placement, reservations
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import GatewayState, Wait
-from raftd.jobs.policies import removal
+from raftd.jobs.policies import failures, removal
 from raftd.jobs.sessions import subscriptions
 from raftd.jobs.state import Queue
 from raftd.schema.commands import SetAside
@@ -28,7 +28,7 @@ def set_aside(queue: Queue, gateway: GatewayState, command: SetAside) -> None:
             queue.edit_activity(job).buries += 1
         else:
             reservations.dequeue(queue, job)
-        queue.store_error(job.id, DAMAGE_ERROR)
+        failures.store_error(queue, job.id, DAMAGE_ERROR)
         if not removal.remove_if_cancelled(queue, job, JobEventKind.BURIED, None):
             placement.make_buried(queue, job, JobEventKind.BURIED, None)
     session = gateway.attached.get(command.session)

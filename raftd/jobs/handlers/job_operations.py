@@ -151,8 +151,8 @@ def bury(
     job.pri = job.pri if pri is None else pri
     queue.edit_activity(job).buries += 1
     if error:
-        queue.store_error(job.id, error)
-        attempts.record_failure(queue, job, attempts.find_worker(queue, job), error, traceback)
+        failures.store_error(queue, job.id, error)
+        failures.record_failure(queue, job, attempts.find_worker(queue, job), error, traceback)
     if not removal.remove_if_cancelled(queue, job, JobEventKind.BURIED, session.key):
         placement.make_buried(queue, job, JobEventKind.BURIED, session.key)
     return r.Buried()

@@ -13,7 +13,10 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from raftd.jobs import reservations
+from raftd.jobs.capacity import old_levels
 from raftd.jobs.model.job import Job, SessionKey
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
@@ -21,7 +24,13 @@ from raftd.jobs.policies import records, retries
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
-from raftd.schema.levels import BACKOFF_LEVEL, FAILURES_LEVEL
+from raftd.limits import (
+    MAX_ERROR_LENGTH,
+    MAX_FAILED_ATTEMPT_LENGTH,
+    MAX_FAILED_ATTEMPTS,
+    MAX_TRACEBACK_LENGTH,
+)
+from raftd.schema.levels import BACKOFF_LEVEL, BUDGETS_LEVEL, FAILURES_LEVEL
 from raftd.schema.policy import NO_POLICY
 
 
@@ -89,9 +98,9 @@ def end_attempt(
         return
 
     if queue.level >= FAILURES_LEVEL or cause not in _BEANSTALKD_CAUSES:
-        queue.store_error(job.id, report.error)
+        store_error(queue, job.id, report.error)
     worker = holder.name if holder is not None else ""
-    attempts.record_failure(queue, job, worker, report.error, report.traceback)
+    record_failure(queue, job, worker, report.error, report.traceback)
     if cause is Cause.REJECTED:
         retries.last_attempt_failed(queue, job, "rejected", failure_event, report.sender)
         return
@@ -125,3 +134,26 @@ def _choose_delay_ms(queue: Queue, job: Job, report: Report, run_ms: int) -> int
     if report.default_backoff and queue.level >= BACKOFF_LEVEL:
         return retries.backoff_ms(retries.DEFAULT_BACKOFF, job.id, count)
     return 0
+
+
+def store_error(queue: Queue, id: int, error: str) -> None:
+    """Replace the job's last error, unless `error` is empty."""
+    if error:
+        queue.clients.errors[id] = error[:MAX_ERROR_LENGTH]
+        if queue.level >= BUDGETS_LEVEL:
+            queue.count_errors(id)
+        else:
+            old_levels.limit_errors(queue, id)
+
+
+def record_failure(queue: Queue, job: Job, worker: str, error: str, traceback: str = "") -> None:
+    """Add a failed attempt to the job's history."""
+    if queue.level < BUDGETS_LEVEL and not old_levels.records_failures(queue):
+        return
+    details = queue.tracking.find_details(job.id)
+    failure = (queue.now_ms, worker, error[:MAX_FAILED_ATTEMPT_LENGTH])
+    failures = (*details.failures, failure)[-MAX_FAILED_ATTEMPTS:]
+    details = replace(details, traceback=traceback[-MAX_TRACEBACK_LENGTH:], failures=failures)
+    queue.tracking.details[job.id] = details
+    if queue.level >= BUDGETS_LEVEL:
+        queue.count_errors(job.id)

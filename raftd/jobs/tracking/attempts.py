@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import ClientSession
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.job_details import AttemptState
-from raftd.limits import MAX_FAILED_ATTEMPT_LENGTH, MAX_FAILED_ATTEMPTS, MAX_TRACEBACK_LENGTH
 from raftd.schema import replies as r
-from raftd.schema.levels import BUDGETS_LEVEL, VERSION_0_3_LEVEL
 from raftd.schema.policy import NO_POLICY
 
 
@@ -72,16 +68,3 @@ def find_worker(queue: Queue, job: Job) -> str:
     """Return the name of the client that has last reserved `job`, or "" if it is unknown."""
     holder = queue.holder(job)
     return holder.name if holder is not None else ""
-
-
-def record_failure(queue: Queue, job: Job, worker: str, error: str, traceback: str = "") -> None:
-    """Add a failed attempt to the job's history. Below feature level 10, low memory prevents it."""
-    if queue.level < VERSION_0_3_LEVEL or (queue.is_memory_low and queue.level < BUDGETS_LEVEL):
-        return
-    details = queue.tracking.find_details(job.id)
-    failure = (queue.now_ms, worker, error[:MAX_FAILED_ATTEMPT_LENGTH])
-    failures = (*details.failures, failure)[-MAX_FAILED_ATTEMPTS:]
-    details = replace(details, traceback=traceback[-MAX_TRACEBACK_LENGTH:], failures=failures)
-    queue.tracking.details[job.id] = details
-    if queue.level >= BUDGETS_LEVEL:
-        queue.count_errors(job.id)

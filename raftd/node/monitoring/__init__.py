@@ -7,7 +7,7 @@ For jobs, read `job_events.py` first. It passes each event to `job_observer.py`,
 counts into `series.py` for the whole queue, and into `tube_history.py` and `figures.py` for each
 tube.
 
-`overload.py` says which restrictions apply for lack of memory or disk space. The other modules are
+`overload.py` computes the restrictions for lack of memory or disk space. The other modules are
 independent: `catch_up.py`, `readiness.py`, `peer_status.py`, `member_events.py`, `evictions.py`
 and `settings_drift.py`.
 """

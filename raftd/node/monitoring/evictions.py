@@ -7,7 +7,7 @@ from collections.abc import Callable
 from raftd.common.note import Note
 from raftd.limits import TICK_MS
 from raftd.node.monitoring.job_observer import MAX_DROPPED_SETS
-from raftd.node.overload import MANUAL
+from raftd.node.monitoring.overload import MANUAL
 from raftd.node.state import NodeState
 from raftd.schema.tube_purposes import describe_dropped_set
 

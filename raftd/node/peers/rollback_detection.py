@@ -94,7 +94,7 @@ class Positions:
             )
 
     def find_memory_limit(self) -> MemoryLimit:
-        """Return the smallest known memory limit of a member. Its size is 0 if there is none.
+        """Return the smallest known memory limit of a member, or a limit of size 0.
 
         It includes the members that are down, which could otherwise not catch up when they return.
         """

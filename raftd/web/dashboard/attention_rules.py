@@ -18,7 +18,7 @@ from raftd.jobs.capacity.largest_holders import NEAR_LIMIT_SHARE
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.history import NodeHistory
-from raftd.node.overload import Overload
+from raftd.node.monitoring.overload import Overload
 from raftd.schema.figures import Figures
 from raftd.schema.policy import NO_POLICY
 from raftd.web.v1.tube_listing import find_oldest_ready

@@ -12,7 +12,7 @@ from raftd.wire.client.base import BaseMessage, BaseRequest
 
 #: How a node's state compares with those of the other members (`node/peers/comparison`).
 Agreement = Literal["agrees", "diverged", "disputed", "not compared"]
-#: What a request has lacked. "gateway" is a node's buffer for uncommitted commands.
+#: The cause of a rejection. "gateway" is a node's buffer for uncommitted commands.
 Resource = Literal["memory", "disk", "gateway"]
 
 
