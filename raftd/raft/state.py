@@ -93,6 +93,11 @@ class RaftState:
         self.writes = Writes()
 
     @property
+    def is_sidelined(self) -> bool:
+        """Whether a full disk or a diverged state keeps this node from following the log."""
+        return self.room.is_full or self.diverged_index > 0
+
+    @property
     def voters(self) -> frozenset[int]:
         """The voters, including the old voters in a joint configuration."""
         return self.membership.voters

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from uuid import uuid4
+
 import pytest
 from msgspec.structs import replace
 
@@ -28,7 +30,7 @@ SMALL_PUT = o.Put("mail", [JOB])
 
 
 def connect(listeners, node=1, level=FEATURE_LEVEL, **hello):
-    return Client(listeners.client(node), bytes([level]) * 16, level=level, **hello)
+    return Client(listeners.client(node), uuid4().bytes, level=level, **hello)
 
 
 def connect_users(listeners, right):
@@ -36,7 +38,7 @@ def connect_users(listeners, right):
     make_users(listeners, TOKEN)
     token, grant = g.AddToken("ann", "t", hash_token("ann")), g.Grant(right, g.ALL_TUBES)
     change_access(listeners, TOKEN, g.AddUser("ann"), token, g.AddGrant("ann", grant))
-    return connect(listeners, user_token=TOKEN), connect(listeners, level=9, user_token="ann")
+    return connect(listeners, user_token=TOKEN), connect(listeners, user_token="ann")
 
 
 def reject(client, *operations):

@@ -108,8 +108,7 @@ class BodyRepair:
     @property
     def _is_paused(self) -> bool:
         """Whether the state is outdated, so that other nodes may no longer have its jobs."""
-        node = self._node
-        return node.raft.room.is_full or node.is_diverged or node.store.incoming.is_receiving
+        return self._node.raft.is_sidelined or self._node.store.incoming.is_receiving
 
     @property
     def is_snapshot_due(self) -> bool:

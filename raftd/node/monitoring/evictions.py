@@ -7,7 +7,6 @@ from collections.abc import Callable
 from raftd.common.note import Note
 from raftd.limits import TICK_MS
 from raftd.node.monitoring.job_observer import MAX_DROPPED_SETS
-from raftd.node.monitoring.overload import MANUAL
 from raftd.node.state import NodeState
 from raftd.schema.tube_purposes import describe_dropped_set
 
@@ -31,7 +30,8 @@ class EvictionLog:
         if total > self._logged_total and tick >= self._period_end_tick:
             text = (
                 f"evicted {total - self._logged_total:,} results, errors and idempotency keys "
-                f"early: add memory or disk space, or keep fewer results ({MANUAL})"
+                "early: add memory or disk space, or keep fewer results "
+                "(see `raftd docs sizing limits`)"
             )
             self._on_note(Note(text, is_warning=True))
             self._logged_total, self._logged_sets = total, 0

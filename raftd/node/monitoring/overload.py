@@ -1,7 +1,7 @@
 """The restrictions on a node that lacks memory or disk space (docs/sizing.md: Limits).
 
 The state machine decides for the cluster (`raftd/jobs/capacity`), and each node watches its own
-disk (`snapshots/disk_space.py`) and memory. `OverloadMonitor` combines them into one value,
+memory and disk (`node/snapshots/disk_space.py`). `OverloadMonitor` combines them into one value,
 `Overload`, which the gateway, the log, rejections, the status, metrics and the dashboard all use.
 """
 
@@ -18,12 +18,14 @@ from raftd.node.peers.rollback_detection import Positions
 from raftd.node.state import NodeState
 from raftd.raft.membership import format_nodes
 from raftd.schema.levels import ADMISSION_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.operations import RunSchedule
+from raftd.schema.replies import OutOfMemory, TubeFull
 from raftd.wire.client import NoSpace, Resource
 
-MANUAL = "see `raftd docs sizing limits`"
+_MANUAL = "see `raftd docs sizing limits`"
 _REMEDIES: dict[Resource, str] = {
-    "memory": f"delete jobs or raise max_memory_bytes ({MANUAL})",
-    "disk": f"delete jobs or free up disk space ({MANUAL})",
+    "memory": f"delete jobs or raise max_memory_bytes ({_MANUAL})",
+    "disk": f"delete jobs or free up disk space ({_MANUAL})",
     "gateway": "try again later, or send fewer puts at a time (see `raftd docs slow-puts`)",
 }
 
@@ -95,10 +97,16 @@ class OverloadMonitor:
             problem += f": it is low on node{'s' * (len(nodes) > 1)} {format_nodes(nodes)}"
         return Shortage("disk", nodes, problem)
 
-    def explain_rejection(self, is_gateway_full: bool) -> NoSpace:
-        """Return the cause of an `OutOfMemory` reply that has just arrived."""
+    def explain_rejection(
+        self, operation: object, reply: object, is_gateway_full: bool
+    ) -> NoSpace | None:
+        """Return the cause of a reply that has just arrived, if it is a lack of space."""
         number, space = self._node.config.node, self._node.machine.space
         shortages = self.find().shortages
+        # The state machine reports each rejection of a schedule's job as a full tube.
+        is_rejected_run = isinstance(operation, RunSchedule) and isinstance(reply, TubeFull)
+        if not (isinstance(reply, OutOfMemory) or (is_rejected_run and shortages)):
+            return None
         if is_gateway_full:
             problem = f"the buffer of node {number} for uncommitted commands is full"
             shortages = [Shortage("gateway", (number,), problem)]
@@ -151,7 +159,7 @@ class OverloadMonitor:
         if new.is_allowance_used_up and not old.is_allowance_used_up:
             text = (
                 "running tasks have used up their allowance: raise max_memory_bytes, free disk "
-                f"space, or delete jobs ({MANUAL})"
+                f"space, or delete jobs ({_MANUAL})"
             )
             self._on_note(Note(text, is_warning=True))
 

@@ -17,13 +17,13 @@ from raftd.node.node import Node
 from raftd.schema.fallback import to_commands
 from raftd.schema.levels import FEATURE_LEVEL, required_level
 from raftd.schema.operations import ConnectionOperation, Delete, JobsOperation, Put, SetSchedule
-from raftd.schema.replies import JobTooBig, OutOfMemory
+from raftd.schema.replies import JobTooBig, OutOfMemory, TubeFull
 from raftd.schema.users import Right
 from raftd.server.context import ServerContext
 from raftd.server.native.reads import describe_job, select_page
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange, SessionPool, has_missed
-from raftd.web.http.problems import Rejected
+from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse
 from raftd.web.v1 import types as s
 from raftd.wire.client import JobInfo
@@ -103,14 +103,16 @@ class QueueApi:
         with Exchange(self._node, self._clock, request.call, pool=self._pool) as exchange:
             is_gateway_full = isinstance(operation, Put) and self._node.gateway.is_full
             reply = await exchange.perform(operation)
-        if isinstance(reply, OutOfMemory):
-            raise Rejected("overloaded", self._explain_no_space(is_gateway_full))
+        if isinstance(reply, OutOfMemory | TubeFull) and (
+            cause := self._node.explain_rejection(operation, reply, is_gateway_full)
+        ):
+            detail = f"The request was rejected: {cause.text}."
+            if isinstance(reply, TubeFull):  # the released type for a schedule's job
+                raise Rejected("tube-full", detail, RETRY_SOON)
+            raise Rejected("overloaded", detail)
         if isinstance(reply, JobTooBig) and isinstance(operation, Delete | SetSchedule):
             raise Rejected("too-large", "The request exceeds the memory limit of the cluster.")
         return reply
-
-    def _explain_no_space(self, is_gateway_full: bool = False) -> str:
-        return f"The request was rejected: {self._node.explain_rejection(is_gateway_full).text}."
 
     async def _change_job(
         self,

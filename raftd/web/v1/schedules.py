@@ -160,9 +160,8 @@ class ScheduleApi(QueueApi):
         match reply:
             case r.NotFound():
                 raise Rejected("no-schedule")
-            case r.TubeFull():  # also if the cluster has no space for the job
-                detail = self._explain_no_space() if self._node.overload.rejects_producers else ""
-                raise Rejected("tube-full", detail, headers=RETRY_SOON)
+            case r.TubeFull():
+                raise Rejected("tube-full", headers=RETRY_SOON)
             case r.ScheduleRefused(reason="conflict", version=version):
                 detail = (
                     f"The current version is {version}."
