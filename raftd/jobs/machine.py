@@ -22,7 +22,6 @@ from raftd.jobs.capacity import (
     old_levels,
     upgrade_sweep,
 )
-from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.handlers import (
     damaged_bodies,
@@ -133,11 +132,8 @@ class StateMachine(Queue):
                 memory_and_disk_limits.set_memory_limit(self, limit)
             case c.DiskLimit() as disk_limit:
                 memory_and_disk_limits.set_disk_limit(self, disk_limit)
-            case c.LowMemory() as low_memory if self.level < VERSION_0_4_LEVEL:
-                self.low_memory = low_memory
-            case c.Evict(keys, results) if self.level < VERSION_0_4_LEVEL:
-                self.keys.evict(keys)
-                self.policies.finished.evict(results)
+            case c.LowMemory() | c.Evict():
+                old_levels.apply_memory_entry(self, payload)
             case c.Features(level):
                 if self.level < VERSION_0_4_LEVEL <= level:
                     old_levels.start_conversion(self)
@@ -259,9 +255,7 @@ class StateMachine(Queue):
         idle_periods.suspend(self)
         self.gateways.clear()
         self.directories.clear()
-        self.is_disk_space_low = False
-        self.low_memory = c.LowMemory(False)
-        self.space = Space()
+        memory_and_disk_limits.forget_limits(self)
         self.restore_limits()
 
     def restore_limits(self) -> None:

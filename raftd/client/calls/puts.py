@@ -26,7 +26,7 @@ from raftd.client.calls.arguments import (
     whole_number,
 )
 from raftd.client.calls.base import Call
-from raftd.client.errors import ALLOWANCE_USED_UP, KeyReused, NotFound, Refused, TubeFull
+from raftd.client.errors import KeyReused, NotFound, Refused, TubeFull
 from raftd.client.results import UniquePutResult
 from raftd.client.retry import Duration
 from raftd.schema import operations
@@ -154,10 +154,6 @@ def _reject_put(put: operations.Put, reply: object) -> None:
             if put.only_existing or not causes:
                 causes.append(f"tube {name} does not exist")
             raise NotFound(f"{', or '.join(causes)}; no job was put")
-        case r.OutOfMemory() if put.is_follow_up:
-            raise TubeFull(f"cannot put jobs: {ALLOWANCE_USED_UP}, or the user may not work")
-        case r.OutOfMemory():
-            raise TubeFull("cannot put jobs: the cluster is low on memory or disk space")
         case r.TubeFull():
             raise TubeFull(f"tube {name} is full (policy limit reached); no job was put")
         case r.KeyReused():

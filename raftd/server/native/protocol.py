@@ -62,7 +62,7 @@ from raftd.server.native.reads import READS, find_need, make_query
 from raftd.server.native.search import find_jobs
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.sockets import is_host_unresponsive, is_secure, shorten_keepalive
-from raftd.server.stats import overview
+from raftd.server.stats import describe_problems, overview
 from raftd.wire import client as w
 from raftd.wire.legacy import LegacyFailed, LegacyRequest, to_command
 from raftd.wire.validation import find_access_problem, find_problem, find_search_problem
@@ -74,6 +74,7 @@ IDLE_TIMEOUT_S = 15.0
 #: The feature level from which clients repeat rejected puts on another node.
 _MOVING_CLIENT_LEVEL = 8
 
+_NO_ROOM = (r.OutOfMemory, r.TubeFull)
 _UPGRADE_NEEDED = "not all nodes support this operation yet; upgrade all nodes"
 
 
@@ -112,7 +113,7 @@ class ClientProtocol(HelloProtocol):
         self._drained_id = -1  # the last put that was rejected in drain mode
         self._request_sizes: dict[int, int] = {}  # sizes of pending requests by id
         self._waiting_reserves: set[int] = set()  # ids of pending reserves with a timeout
-        #: Pending operations and recent subscriptions by id, in a cluster with users.
+        #: Pending operations and recent subscriptions by id, if a rejection needs an explanation.
         self._operations: dict[int, operations.Operation] = {}
         self._idle_timer: Any = None
         self._has_received_data = False
@@ -201,25 +202,8 @@ class ClientProtocol(HelloProtocol):
                 status = partial(overview, node, self._context)
                 self.session.local(status, self._start_request(id), LONG_REPLY_STEPS)
             case w.SnapshotsRequest():
-                pauses, limit = self._context.pauses, node.memory.find_applied_limit()
-                failures = w.SnapshotFailures(
-                    node.compaction.failures,
-                    int(node.compaction.failing_s * 1_000),
-                    self._context.find_peer_problems(),
-                    node.memory_bytes,
-                    node.config.max_memory_bytes,
-                    node.gateway.is_memory_low,
-                    round(pauses.longest_with_fork_s * 1_000, 1) if pauses is not None else 0.0,
-                    node.machine.counts.blocked,
-                    node.machine.kept.size_bytes,
-                    limit.node,
-                    limit.size_bytes,
-                    node.machine.space.is_exhausted,
-                    node.is_disk_full,
-                    node.is_diverged,
-                    tuple(sorted(node.comparison.disputed)),
-                )
-                self._reply_now(id, failures)
+                problems = partial(describe_problems, node, self._context, self.permissions)
+                self.session.local(problems, self._start_request(id), LONG_REPLY_STEPS)
             case w.MembersRequest():
                 self.session.local(partial(describe_members, node), self._start_request(id))
             case w.BackupRequest():
@@ -449,7 +433,7 @@ class ClientProtocol(HelloProtocol):
             size = _REQUEST_BYTES + max_bytes(operation)
             self._request_sizes[id] = size
             self.request_started(size)
-        if self.node.has_users:
+        if self.node.has_users or type(operation) is operations.RunSchedule:
             self._operations[id] = request.what
             if len(self._operations) > MAX_PENDING_REQUESTS + MAX_WAITING_RESERVES:
                 del self._operations[next(iter(self._operations))]
@@ -483,6 +467,10 @@ class ClientProtocol(HelloProtocol):
             answer = self._operation_refused(id)
         elif id == 0 and isinstance(reply, r.StopNotice) and self._level < reply.since:
             return
+        elif type(reply) in _NO_ROOM and self._level >= w.NoSpace.since:
+            is_gateway_full = not index and self.node.gateway.is_full
+            operation = self._operations.pop(id, None)
+            answer = self.node.explain_rejection(operation, reply, is_gateway_full) or reply
         elif self._operations and not isinstance(reply, r.Subscribed | r.Pushed):
             self._operations.pop(id, None)
         data = w.encode_response(w.Answer(id, index, answer))

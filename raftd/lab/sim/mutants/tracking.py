@@ -94,7 +94,7 @@ def _headers_not_stored(original: Any) -> Any:
     return lambda self, put: original(self, put) if put.time_limit_ms else None
 
 
-@mutant("failed attempts not recorded", attempts, "record_failure")
+@mutant("failed attempts not recorded", failures, "record_failure")
 def _failed_attempts_not_recorded(original: Any) -> Any:
     return lambda queue, job, worker, error, traceback="": None
 
