@@ -100,7 +100,7 @@ def _notice_of_a_stopped_job_not_stored(original: Any) -> Any:
     return lambda self, id: None
 
 
-@mutant("failed attempts not recorded", attempts, "record_failure")
+@mutant("failed attempts not recorded", failures, "record_failure")
 def _failed_attempts_not_recorded(original: Any) -> Any:
     return lambda queue, job, worker, error, traceback="": None
 
