@@ -279,20 +279,14 @@ class Queue:
         """Return the number of failed attempts since the last reset."""
         return job.failures - self.policy_record(job).ignored_attempts
 
-    def count_errors(self, id: int, owner: str | None = None) -> None:
-        """Count the job's error and failed attempts as kept data, after they have changed.
-
-        By default, they belong to the user who has last reserved the job.
-        """
+    def count_errors(self, id: int, owner: str) -> None:
+        """Count the job's error and failed attempts as kept data, after they have changed."""
         errors, details = self.clients.errors, self.tracking.details
         error, row = errors.get(id), details.get(id)
         size_bytes, put_bytes = details.measure(row) if row is not None else (0, 0)
         self.kept_errors.discard(id)
         if error is None and size_bytes == put_bytes:
             return
-        if owner is None:
-            holder = self.holder(self.jobs[id]) if self.access.is_enabled else None
-            owner = self.access.identity(holder.login, self.now_ms) if holder is not None else ""
         error_bytes = errors.measure(error)[0] if error is not None else 0
         self.kept_errors[id] = ErrorUse(owner, error_bytes, size_bytes - put_bytes)
 

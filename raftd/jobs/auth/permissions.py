@@ -16,7 +16,7 @@ from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import RESERVATION_OWNER_LEVEL
+from raftd.schema.levels import BUDGETS_LEVEL, RESERVATION_OWNER_LEVEL
 from raftd.schema.users import ALL_TUBES, Right
 
 Refusal = r.NotAuthorized | r.NotFound
@@ -37,6 +37,12 @@ def has_right(queue: Queue, session: AnySession, right: Right, tube: Tube) -> bo
 def identity(queue: Queue, session: AnySession) -> str:
     """Return the session's user (`Access.identity`), or "" if the cluster has no users."""
     return queue.access.identity(session.login, queue.now_ms) if queue.access.is_enabled else ""
+
+
+def log_out(queue: Queue, session: AnySession) -> None:
+    """End the login of a session that closes. Its user will own the errors of its jobs."""
+    session.owner = identity(queue, session) if queue.level >= BUDGETS_LEVEL else ""
+    session.login = None
 
 
 def permitted_tubes(queue: Queue, session: ConnectionSession) -> list[Tube]:

@@ -28,7 +28,7 @@ def set_aside(queue: Queue, gateway: GatewayState, command: SetAside) -> None:
             queue.edit_activity(job).buries += 1
         else:
             reservations.dequeue(queue, job)
-        failures.store_error(queue, job.id, DAMAGE_ERROR)
+        failures.store_error(queue, job.id, "", DAMAGE_ERROR)
         if not removal.remove_if_cancelled(queue, job, JobEventKind.BURIED, None):
             placement.make_buried(queue, job, JobEventKind.BURIED, None)
     session = gateway.attached.get(command.session)

@@ -119,7 +119,8 @@ def fail(
     job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
-    report = Report(error, traceback, delay_ms, unless_backoff, default_backoff, session.key)
+    owner = permissions.identity(queue, session)
+    report = Report(error, traceback, delay_ms, unless_backoff, default_backoff, session.key, owner)
     failures.end_attempt(queue, job, queue.holder(job), Cause.FAILED, report)
     return r.Released()
 
@@ -130,7 +131,9 @@ def dead_letter(
     job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
-    report = Report(error, traceback, sender=session.key)
+    report = Report(
+        error, traceback, sender=session.key, owner=permissions.identity(queue, session)
+    )
     failures.end_attempt(queue, job, queue.holder(job), Cause.REJECTED, report)
     return r.Buried()
 
@@ -151,8 +154,9 @@ def bury(
     job.pri = job.pri if pri is None else pri
     queue.edit_activity(job).buries += 1
     if error:
-        failures.store_error(queue, job.id, error)
-        failures.record_failure(queue, job, attempts.find_worker(queue, job), error, traceback)
+        owner, worker = permissions.identity(queue, session), attempts.find_worker(queue, job)
+        failures.store_error(queue, job.id, owner, error)
+        failures.record_failure(queue, job, owner, worker, error, traceback)
     if not removal.remove_if_cancelled(queue, job, JobEventKind.BURIED, session.key):
         placement.make_buried(queue, job, JobEventKind.BURIED, session.key)
     return r.Buried()

@@ -29,12 +29,24 @@ NO_NODE = 0
 class AnySession:
     """A session that can reserve jobs."""
 
-    __slots__ = ("delivered_token", "is_closed", "key", "login", "name", "releases", "reserved")
+    __slots__ = (
+        "delivered_token",
+        "is_closed",
+        "key",
+        "login",
+        "name",
+        "owner",
+        "releases",
+        "reserved",
+    )
 
     def __init__(self, key: SessionKey) -> None:
         self.key = key
         self.name = ""  # name of the client, if known
         self.login: Login | None = None  # None: not authenticated
+        #: The user who has created a client session, or the last user of any closed session
+        #: (`Access.identity`).
+        self.owner = ""
         self.is_closed = False
         #: Whether closing the session releases its jobs without recording a failed attempt.
         self.releases = False
@@ -159,7 +171,6 @@ class ClientSession(AnySession):
         "epoch",
         "last_id",
         "late_replies",
-        "owner",
         "recent_timeouts",
         "replies",
         "token",
@@ -171,7 +182,6 @@ class ClientSession(AnySession):
     def __init__(self, number: int, token: bytes) -> None:
         super().__init__((NO_NODE, number))
         self.token = token
-        self.owner = ""  # user that created it (`Access.identity`)
         self.epoch = 0  # incremented on every attach
         #: The attached connection: its node, and its number within the gateway.
         self.attached_to: SessionKey | None = None

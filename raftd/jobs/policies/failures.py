@@ -16,6 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raftd.jobs import reservations
+from raftd.jobs.auth import permissions
 from raftd.jobs.capacity import old_levels
 from raftd.jobs.model.job import Job, SessionKey
 from raftd.jobs.model.job_events import JobEventKind
@@ -47,7 +48,10 @@ class Cause(Enum):
 
 
 class Report(NamedTuple):
-    """The details of an attempt's end, as in `operations.Fail`. `sender` has reported them."""
+    """The details of an attempt's end, as in `operations.Fail`.
+
+    The session `sender` of the user `owner` has reported them.
+    """
 
     error: str = ""
     traceback: str = ""
@@ -55,6 +59,7 @@ class Report(NamedTuple):
     unless_backoff: bool = False
     default_backoff: bool = False
     sender: SessionKey | None = None
+    owner: str = ""
 
 
 #: The job event for each cause, if the attempt has failed and if it has not.
@@ -97,10 +102,13 @@ def end_attempt(
         retries.requeue(queue, job, report.delay_ms, other_event, report.sender)
         return
 
+    owner = report.owner
+    if not owner and holder is not None:
+        owner = holder.owner if holder.is_closed else permissions.identity(queue, holder)
     if queue.level >= FAILURES_LEVEL or cause not in _BEANSTALKD_CAUSES:
-        store_error(queue, job.id, report.error)
+        store_error(queue, job.id, owner, report.error)
     worker = holder.name if holder is not None else ""
-    record_failure(queue, job, worker, report.error, report.traceback)
+    record_failure(queue, job, owner, worker, report.error, report.traceback)
     if cause is Cause.REJECTED:
         retries.last_attempt_failed(queue, job, "rejected", failure_event, report.sender)
         return
@@ -136,17 +144,19 @@ def _choose_delay_ms(queue: Queue, job: Job, report: Report, run_ms: int) -> int
     return 0
 
 
-def store_error(queue: Queue, id: int, error: str) -> None:
-    """Replace the job's last error, unless `error` is empty."""
+def store_error(queue: Queue, id: int, owner: str, error: str) -> None:
+    """Replace the job's last error, unless `error` is empty. It counts for the user `owner`."""
     if error:
         queue.clients.errors[id] = error[:MAX_ERROR_LENGTH]
         if queue.level >= BUDGETS_LEVEL:
-            queue.count_errors(id)
+            queue.count_errors(id, owner)
         else:
             old_levels.limit_errors(queue, id)
 
 
-def record_failure(queue: Queue, job: Job, worker: str, error: str, traceback: str = "") -> None:
+def record_failure(
+    queue: Queue, job: Job, owner: str, worker: str, error: str, traceback: str = ""
+) -> None:
     """Add a failed attempt to the job's history."""
     if queue.level < BUDGETS_LEVEL and not old_levels.records_failures(queue):
         return
@@ -156,4 +166,4 @@ def record_failure(queue: Queue, job: Job, worker: str, error: str, traceback: s
     details = replace(details, traceback=traceback[-MAX_TRACEBACK_LENGTH:], failures=failures)
     queue.tracking.details[job.id] = details
     if queue.level >= BUDGETS_LEVEL:
-        queue.count_errors(job.id)
+        queue.count_errors(job.id, owner)

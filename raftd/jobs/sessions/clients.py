@@ -13,6 +13,7 @@ receives no jobs but keeps its reservations. It expires after the session timeou
 
 from __future__ import annotations
 
+from raftd.jobs.auth import permissions
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.session import ClientSession, GatewayState
 from raftd.jobs.policies import tube_expiry
@@ -110,4 +111,5 @@ def end_session(queue: Queue, session: ClientSession) -> None:
     if queue.level < VERSION_0_3_LEVEL:
         session.name = ""  # snapshots omit it, and the level can rise before the jobs are requeued
     session.is_closed = True
+    permissions.log_out(queue, session)
     queue.closing.append(session)

@@ -210,7 +210,8 @@ def close_connections(queue: Queue, gateway: GatewayState, *, releases: bool = F
 def close(queue: Queue, session: ConnectionSession) -> None:
     """Mark the session as closed. `close_sessions` removes it and requeues its jobs."""
     session.is_closed = True
-    session.login, session.permitted_tubes = None, None
+    permissions.log_out(queue, session)
+    session.permitted_tubes = None
     queue.closing.append(session)
     if queue.costs is COSTS_BEFORE_LEVEL_2:
         reservations.detach(queue, session)

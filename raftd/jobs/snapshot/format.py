@@ -432,11 +432,12 @@ class EndingsPiece(Piece, frozen=True, tag=42):
 
 
 class WorkerPiece(Piece, frozen=True, tag=43):
-    """The client name of the preceding closed session."""
+    """The client name and the user of the preceding closed session."""
 
     since = 8
 
     name: str
+    owner: Annotated[str, Since(10)] = ""
 
 
 class GroupsPiece(Piece, frozen=True, tag=44):

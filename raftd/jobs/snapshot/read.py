@@ -382,7 +382,7 @@ class Loader:
             case p.ReleasesPiece():
                 machine.closing[-1].releases = True
             case p.WorkerPiece():
-                machine.closing[-1].name = piece.name
+                machine.closing[-1].name, machine.closing[-1].owner = piece.name, piece.owner
             case (
                 p.WaitersPiece(tube, ids) | p.AllWaitersPiece(tube, ids) | p.WaitingPiece(tube, ids)
             ):

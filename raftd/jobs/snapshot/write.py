@@ -95,8 +95,8 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield from _dump_clients(queue.clients, max_items)
     for closing in queue.closing:
         yield from _dump_closing(queue, closing)
-        if closing.name:
-            yield p.WorkerPiece(closing.name)
+        if closing.name or closing.owner:
+            yield p.WorkerPiece(closing.name, closing.owner)
         yield from _dump_reserved(closing, max_items)
     for tube in tubes:
         yield from _dump_waiters(tube, max_items)

@@ -19,6 +19,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.users import Login
+from tests.jobs.auth.harness import by_token
 from tests.jobs.capacity.harness import (
     ANN,
     BOB,
@@ -30,7 +31,7 @@ from tests.jobs.capacity.harness import (
     Tenants,
     value,
 )
-from tests.jobs.harness import Queue
+from tests.jobs.harness import JOB, Queue
 
 
 def test_kept_data_is_evicted_before_a_put_is_rejected():
@@ -221,6 +222,45 @@ def test_tracebacks_of_the_user_who_holds_most_are_evicted_before_errors(limit):
     details = [machine.tracking.find_details(id) for id in (other, first, ids[-1])]
     assert [bool(each.traceback) for each in details] == [True, False, True]
     assert details[1].headers == (("trace", "7"),)
+
+
+def crash(queue):
+    queue.reserve(BOB)
+    queue.do(c.CloseSession(BOB))
+
+
+def fail_over_http(queue):
+    queue.as_user(4, by_token("bob"))
+    held = queue.reserve(4)
+    queue.do(c.Leave(4))
+    queue.perform(o.Fail([held], 0, "refused"), BOB)
+
+
+@pytest.mark.parametrize("fail", [crash, fail_over_http])
+def test_errors_belong_to_the_user_of_a_worker_whose_session_has_ended(fail):
+    queue = Tenants()
+    queue.put()
+    fail(queue)
+    assert list(queue.machine.kept.errors.holdings) == [queue.machine.access.users["bob"].identity]
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+def test_user_of_a_closed_session_survives_a_restart(is_client):
+    queue = Tenants(1 << 30)
+    queue.perform(o.Put("mail", [JOB] * 1_000))
+    reserves = [c.Perform(BOB, o.Reserve(["mail"], 100))] * 10
+    if is_client:
+        queue.do(c.AttachAs(4, b"token", by_token("bob")))
+        reserves = [c.SessionRequest(4, n, 0, [], each.what) for n, each in enumerate(reserves, 1)]
+    queue.do(*reserves)
+    queue.do(c.Detach(4) if is_client else c.CloseSession(BOB))
+    if is_client:
+        queue.later(queue.machine.next_due_ms() - queue.now)  # the session expires
+    assert queue.machine.counts.reserved > 0
+    queue.restart()
+    queue.later(0)
+    queue.later(0)
+    assert list(queue.machine.kept.errors.holdings) == [queue.machine.access.users["bob"].identity]
 
 
 def test_errors_at_the_limit_replace_older_ones():

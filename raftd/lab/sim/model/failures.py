@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.lab.sim.model import budgets, policies, sizes, tracking
+from raftd.lab.sim.model import budgets, policies, sizes, tracking, users
 
 LEVEL = 10
 _MAX_ERROR = 1_024
@@ -62,6 +62,7 @@ def interrupt(
         job["has record"] |= is_hidden
         policies.requeue(model, job, 0)
         return
+    job["ended by"] = holder.get("closed by", users.identity(model, holder.get("login")))
     tracking.record_failure(model, job, error, "", holder.get("name", ""))
     if is_time_limit or model.level >= LEVEL:
         keep_error(model, job, error)

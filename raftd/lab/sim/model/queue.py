@@ -661,6 +661,8 @@ class Model:
         for job in held:
             job["holder"] = None  # a new session with the same key must not hold the job
         self._closed_session_timers += self._find_session_timers(session)
+        is_recorded = self.level >= budgets.LEVEL
+        session["closed by"] = access.identity(self, session["login"]) if is_recorded else ""
         self.closing.append(session)
 
     def _close_sessions(self) -> None:
@@ -905,9 +907,9 @@ class Model:
         return puts.store_value(self, *value)
 
     def error_stored(self, job: dict[str, Any]) -> None:
-        """Make the user who has last reserved `job` the owner of its errors."""
+        """Make the user who has ended the attempt the owner of the job's errors."""
         if self.level >= budgets.LEVEL:
-            job["error owner"] = access.identity(self, access.find_login(self, job["last holder"]))
+            job["error owner"] = job["ended by"]
 
     def exceeds_max_tubes(self, added: int) -> bool:
         """Return whether memory or disk space is too low for `added` more tubes."""

@@ -156,6 +156,7 @@ def end(model: Model, session: Session, releases: bool = False) -> None:
         "held": [],
         "delivered": session["delivered"],
         "name": session["name"] if model.level >= tracking.LEVEL else "",
+        "login": session["login"],
     }
     model.close(closed | {"releases": releases})
 
@@ -292,6 +293,7 @@ def set_aside(model: Model, node: int, number: int, id: int, token: int, request
     job = model.jobs.get(id)
     if job is not None and job["token"] == token and job["state"] != "buried":
         job["buries"] += job["state"] == "reserved"
+        job["ended by"] = ""
         failures.keep_error(model, job, DAMAGE_ERROR)
         if not tracking.remove_if_cancelled(model, job):
             model.bury(job)
@@ -638,7 +640,10 @@ def _if_reserved(change: Any) -> Any:
 
     def apply(model: Model, key: tuple[int, int], id: int, token: int, *args: Any) -> Any:
         job = model.find_reserved(key, id, token)
-        return [NOT_FOUND] if job is None else change(model, job, *args)
+        if job is None:
+            return [NOT_FOUND]
+        job["ended by"] = access.identity(model, access.find_login(model, key))
+        return change(model, job, *args)
 
     return apply
 

@@ -102,7 +102,7 @@ def _notice_of_a_stopped_job_not_stored(original: Any) -> Any:
 
 @mutant("failed attempts not recorded", failures, "record_failure")
 def _failed_attempts_not_recorded(original: Any) -> Any:
-    return lambda queue, job, worker, error, traceback="": None
+    return lambda *arguments: None
 
 
 @mutant("ending of a job not found", Endings, "find")
