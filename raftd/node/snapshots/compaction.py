@@ -51,6 +51,9 @@ _REPLACE_TICKS = 100
 _FETCH_RETRY_S = 0.5
 #: Snapshots for a full follower are `RECLAIM_TICKS` further apart for each such size of their file.
 _OFFERED_STATE_BYTES = 64 << 20
+#: The growth between two snapshots needs its space this often: twice in the log, once in unused
+#: body files, and once for the next snapshot.
+_INTERVALS_ON_DISK = 4
 
 #: Ticks between measurements of free disk space on an idle node (0.5 s). Writes also trigger a
 #: measurement.
@@ -315,6 +318,10 @@ class Compaction:
         if state_bytes > SNAPSHOT_LOG_BYTES:
             # With a fixed interval, the total size of all snapshots would grow quadratically.
             max_bytes = max(max_bytes, state_bytes // 2)
+        if limit_bytes := self._node.disk_limit_bytes:
+            # Otherwise the log alone would make a small disk low before each snapshot.
+            share_bytes = limit_bytes // _INTERVALS_ON_DISK
+            max_bytes = min(max_bytes, max(share_bytes, state_bytes, limits.snapshot_min_bytes))
         # While a backlog grows, a snapshot would be as large as the log that it replaces.
         bodies = self._node.machine.bodies
         small_bytes = bodies.inline_bytes - bodies.resident_bytes

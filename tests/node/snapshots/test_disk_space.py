@@ -11,6 +11,7 @@ from raftd.node.snapshots import idle
 from raftd.raft.admin_results import DONE, AdminResult
 from raftd.raft.messages import EntryKind, Snapshot, TransferLeadership
 from raftd.schema import commands as c
+from raftd.schema import operations as o
 from raftd.schema import replies as r
 from tests.node.harness import Client, follower, started
 
@@ -288,6 +289,18 @@ def test_disk_limit_is_that_of_a_majority_and_does_not_depend_on_the_queue():
     put_until_refused(cluster, 100)
     cluster.run(3_000)
     assert space.disk_limit_bytes == limit_bytes
+
+
+def test_results_within_their_budget_never_make_the_disk_low():
+    cluster = on_disks_of(500 * KILO, 1)
+    client = Client(cluster, 1)
+    for number in range(1, 101):
+        value = o.SetValue("results;celery", f"value {number}", b"x" * 5_000)
+        client.submit(c.Perform(client.session.number, value))
+        assert cluster.run(5_000, lambda number=number: len(client.results) == number)
+        cluster.run(20)
+        assert scarce(cluster) == {False}
+    assert cluster[1].machine.kept.evicted["value"] > 50
 
 
 @pytest.mark.parametrize("size", [1_600, 1_800, 2_100, 2_500])
