@@ -26,7 +26,7 @@ class Holding:
     def __init__(self) -> None:
         self.size_bytes = self.large_bytes = 0
         #: Oldest first: keys as (time, key), results as (time, job id), and values, tracebacks and
-        #: errors by their job's id. Sets are ordered by size (`result_sets.py`).
+        #: errors by their job's id. Sets are ordered by size and age (`result_sets.py`).
         self.items: defaultdict[str, SortedPages[Any]] = defaultdict(SortedPages)
 
 

@@ -92,7 +92,7 @@ def _evict(queue: Queue) -> Iterator[bool]:
         for owner in _choose_owners(excess):
             holding = excess.pool.holdings[owner]
             if excess.pool is queue.kept.sets:
-                kept_data_removal.drop_largest_set(queue, holding, excess.resource)
+                kept_data_removal.drop_set(queue, holding, excess.resource)
             elif excess.pool is queue.kept.errors:
                 kept_data_removal.evict_error(queue, holding)
             elif not kept_data_removal.evict_oldest(queue, holding.items, renewals > 0):

@@ -8,9 +8,9 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from raftd.jobs.capacity import framework_results
-from raftd.jobs.capacity.budgets import Resource
+from raftd.jobs.capacity.budgets import Resource, weigh
 from raftd.jobs.capacity.kept_data import Holding
-from raftd.jobs.containers.result_sets import SetKey
+from raftd.jobs.containers.result_sets import BY_AGE, ResultSet, SetKey
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.model.job import Value
 from raftd.jobs.state import Queue
@@ -21,6 +21,11 @@ from raftd.schema.tube_purposes import find_tube_of_key
 MAX_REMOVALS = 500
 #: Number of idempotency keys that an entry renews instead of evicting them.
 MAX_RENEWALS = 500
+
+#: A set is considered abandoned when its newest member has this age.
+_ABANDONED_MS = 3_600_000
+#: A set with more than this fraction of its owner's sets is dropped even before abandoned sets.
+_LARGE_SET_DIVISOR = 8
 
 
 def expire_next_value(queue: Queue) -> bool:
@@ -83,14 +88,27 @@ def evict_error(queue: Queue, holding: Holding) -> None:
     queue.count_errors(id, queue.kept_errors[id].owner)
 
 
-def drop_largest_set(queue: Queue, holding: Holding, resource: Resource) -> None:
-    """Drop a set, and record that where its parent or chord will find it."""
+def _choose_set(queue: Queue, holding: Holding, resource: Resource) -> ResultSet:
+    """Return the largest set, or an abandoned set if none is large.
+
+    Otherwise many small, abandoned sets would fail each new chord or parent until they expire.
+    """
     _, key = cast(tuple[int, SetKey], holding.items[resource].max())
-    dropped = queue.sets.by_key[key]
+    largest = queue.sets.by_key[key]
+    if _LARGE_SET_DIVISOR * weigh(largest, resource) > weigh(holding, resource):
+        return largest
+    id, key = holding.items[BY_AGE].at(0)
+    time_ms = queue.jobs[id].created_ms if key[0] else queue.policies.finished.jobs[id].finished_ms
+    return queue.sets.by_key[key] if queue.now_ms - time_ms >= _ABANDONED_MS else largest
+
+
+def drop_set(queue: Queue, holding: Holding, resource: Resource) -> None:
+    """Drop a set, and record that where its parent or chord will find it."""
+    dropped = _choose_set(queue, holding, resource)
     queue.observer.set_dropped(dropped, resource)
     queue.sets.drop(dropped)
     queue.kept.evicted["set"] += 1
-    tube, name = key
+    tube, name = dropped.key
     if tube:
         framework_results.store_mark(queue, dropped, resource)
     elif (parent := queue.workflows.parents.get(name)) is not None:

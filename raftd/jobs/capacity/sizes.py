@@ -30,7 +30,7 @@ RESULT = 570
 #: A result that is kept for a parent, and is therefore in fewer indexes.
 PINNED_RESULT = 530
 VALUE = 530
-RESULT_SET = 900
+RESULT_SET = 1_000
 #: A tube that a set pays for, with its rows in `ResultSets.tubes` and `Values.by_tube`.
 SET_TUBE = 1_550
 #: The row and the index entry of an error or a traceback.

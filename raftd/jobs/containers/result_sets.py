@@ -21,6 +21,8 @@ SetKey = tuple[str, Any]
 
 #: The indexes of `Holding.items`, whose items are (size, key).
 BY_MEMORY, BY_DISK = "memory", "disk"
+#: The index whose items are (id of the newest member, key).
+BY_AGE = "age"
 
 
 class ResultSet(Struct, gc=False, eq=False):
@@ -31,6 +33,7 @@ class ResultSet(Struct, gc=False, eq=False):
     ids: SortedPages[int]
     size_bytes: int = 0
     large_bytes: int = 0
+    newest_id: int = 0
     is_dropped: bool = False
 
 
@@ -103,12 +106,15 @@ class ResultSets:
             kept.large_bytes += large_bytes
             return
         if size:
+            kept.remove(kept.sets, owner, BY_AGE, (changed.newest_id, key), 0)
             kept.remove(kept.sets, owner, BY_DISK, (size + large, key), 0)
             kept.remove(kept.sets, owner, BY_MEMORY, (size, key), size, large)
         size, large = changed.size_bytes, changed.large_bytes
         if size:
             kept.add(kept.sets, owner, BY_MEMORY, (size, key), size, large)
             kept.add(kept.sets, owner, BY_DISK, (size + large, key), 0)
+            changed.newest_id = changed.ids.max() or 0
+            kept.add(kept.sets, owner, BY_AGE, (changed.newest_id, key), 0)
 
 
 def _measure_record(key: SetKey) -> int:

@@ -36,8 +36,8 @@ def size(chord):
     return value(f"value chord-unlock-{chord} size", b"3")
 
 
-def member(chord, number, body=b"v"):
-    return value(f"value {number}", body, tube=f"{RESULTS};chord-unlock-{chord}")
+def member(chord, number, body=b"v", **options):
+    return value(f"value {number}", body, tube=f"{RESULTS};chord-unlock-{chord}", **options)
 
 
 def read_chord(queue, chord):
@@ -112,6 +112,31 @@ def test_abandoned_chords_do_not_stop_producers():
         queue.perform(size(chord))
         queue.perform(member(chord, 0))
     assert queue.fill() > 100
+
+
+def abandon_chords(queue):
+    for chord in range(100):
+        queue.perform(member(chord, 0, ttl_ms=24 * HOUR_MS))
+    queue.later(HOUR_MS)
+    return queue.machine.kept.evicted["set"]
+
+
+def test_abandoned_chords_give_way_to_a_running_chord():
+    queue = Tenants()
+    abandon_chords(queue)
+    queue.restart()
+    for number in range(30):
+        queue.perform(member("running", number))
+    assert read_chord(queue, "running")[1:] == [b"v", None]
+
+
+def test_large_chord_does_not_displace_all_idle_chords():
+    queue = Tenants()
+    dropped = abandon_chords(queue)
+    for number in range(500):
+        queue.perform(member("large", number))
+    assert read_chord(queue, "large")[1:] == [None, b"memory"]
+    assert queue.machine.kept.evicted["set"] - dropped < 20
 
 
 def test_dropped_chord_is_gone_at_once_and_takes_no_further_members():

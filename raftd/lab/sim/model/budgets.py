@@ -86,17 +86,21 @@ def list_items(model: Model) -> list[KeptItem]:
 
 
 def list_sets(model: Model) -> list[KeptItem]:
-    items, parents = [], dict[int, int]()
-    for *_, result, _, parent in model.finished.values():
+    """Return the sets. Their `order` is the id and the time of their newest member."""
+    items, parents, newest = [], dict[int, int](), dict[int, tuple[int, int]]()
+    for id, (_, _, time_ms, _, result, _, parent) in model.finished.items():
         if parent:
-            parents[parent] = parents.get(parent, 900) + 530 + len(result)
+            parents[parent] = parents.get(parent, 1_000) + 530 + len(result)
+            newest[parent] = max(newest.get(parent, (0, 0)), (id, time_ms))
     for id, size in parents.items():
-        items.append(KeptItem("sets", model.set_owners.get(id, ""), 0, _SET, ("", id), size))
+        owner = model.set_owners.get(id, "")
+        items.append(KeptItem("sets", owner, newest[id], _SET, ("", id), size))
     for key, jobs in find_members(model).items():
         memory, large = map(sum, zip(*map(_measure, jobs), strict=True))
-        memory += 900 + len(key[0]) + sizes.text_bytes(key[1])
+        memory += 1_000 + len(key[0]) + sizes.text_bytes(key[1])
         memory += 1_550 * len({job["tube"] for job in jobs} - {key[0]})
-        items.append(KeptItem("sets", jobs[0]["value"][1], 0, _SET, key, memory, large))
+        order = max((job["id"], job["created"]) for job in jobs)
+        items.append(KeptItem("sets", jobs[0]["value"][1], order, _SET, key, memory, large))
     return items
 
 
@@ -168,7 +172,12 @@ def trim(model: Model, pools: tuple[str, ...], resource: str, budget: int) -> No
         largest = min(held, key=lambda owner: (-held[owner], owner))
         own = [item for item in items if item.owner == largest]
         if pools == ("sets",):
-            _drop(model, max(own, key=lambda item: (item.weigh(resource), item.name)), resource)
+            chosen = max(own, key=lambda item: (item.weigh(resource), item.name))
+            oldest = min(own, key=lambda item: item.order)
+            is_abandoned = model.now_ms - oldest.order[1] >= 3_600_000
+            if is_abandoned and 8 * chosen.weigh(resource) <= held[largest]:
+                chosen = oldest
+            _drop(model, chosen, resource)
         else:
             _evict(model, min(own, key=lambda item: item.order))
 

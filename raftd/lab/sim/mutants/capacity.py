@@ -103,14 +103,14 @@ def _dropped_set_leaves_no_mark(original: Any) -> Any:
     return lambda *arguments: None
 
 
-@mutant("parent receives partial results", kept_data_removal, "drop_largest_set")
+@mutant("parent receives partial results", kept_data_removal, "drop_set")
 def _parent_receives_partial_results(original: Any) -> Any:
-    def drop_largest_set(queue: Queue, *arguments: Any) -> None:
+    def drop_set(queue: Queue, *arguments: Any) -> None:
         original(queue, *arguments)
         for parent in queue.workflows.parents.values():
             parent.lacked = ""
 
-    return drop_largest_set
+    return drop_set
 
 
 @mutant("expired results wait for a command", kept_data_eviction, "find_next_due_ms")
