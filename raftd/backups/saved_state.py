@@ -13,6 +13,7 @@ from zlib import crc32
 from raftd.backups.damaged_bodies import read_bodies
 from raftd.common.reporting import describe_jobs
 from raftd.jobs import reservations
+from raftd.jobs.capacity import framework_results
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import StoredBody
 from raftd.jobs.policies import removal
@@ -93,6 +94,7 @@ class SavedState(ABC):
                 reservations.dequeue(machine, job)
                 removal.discard(machine, job, Departure.DAMAGED)
                 machine.drop_if_unused(job.tube)
+        framework_results.store_notices(machine)
         self.missing_ids = ids
         warn(f"{problem}: these jobs are left out")
         if waiting := [id for id in parents if id in machine.jobs]:

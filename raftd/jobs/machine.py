@@ -255,6 +255,7 @@ class StateMachine(Queue):
         self.step_limit = _NO_LIMIT
         connections.close_sessions(self)
         reservations.dispatch_remaining(self)  # remove closed sessions from the queues
+        framework_results.store_notices(self)
         idle_periods.suspend(self)
         self.gateways.clear()
         self.directories.clear()

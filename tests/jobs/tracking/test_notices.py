@@ -46,6 +46,15 @@ def test_stopped_job_leaves_notices_that_belong_to_its_sender(queue, stop):
     queue.restart()
 
 
+def test_restore_stores_the_notices_of_a_cancelled_job_that_was_running(queue):
+    id = queue.put(notices=NOTICES).first
+    queue.reserve()
+    queue.perform(o.CancelJobs([id]))
+    queue.machine.close_all_sessions()
+    queue.restart()
+    assert read_notices(queue) == [b"%d" % id] * 2
+
+
 def test_completed_job_leaves_no_notice(queue):
     queue.finish(b"", notices=NOTICES)
     assert read_notices(queue) == [None, None]
