@@ -20,6 +20,7 @@ from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.levels import BUDGETS_LEVEL
 from raftd.schema.tube_purposes import find_store
+from raftd.schema.users import Right
 
 
 def set_value(queue: Queue, session: AnySession, value: o.SetValue) -> r.OperationReply:
@@ -44,7 +45,7 @@ def store_value(
     old = framework_results.find(queue, tube, key, queue.now_ms)
     if old is not None and value.if_absent:
         return unique_puts.put_duplicate(queue, session, put, old, cost)
-    owner = permissions.identity(queue, session)
+    owner, store = permissions.identity(queue, session), find_store(tube)
     cost.store_as_value(tube, old)
     if queue.level < BUDGETS_LEVEL:
         is_pinned = not value.is_final
@@ -54,7 +55,9 @@ def store_value(
         claim = put.is_follow_up is not False
         is_started = not is_pinned or admission.is_follow_up(queue, session, claim)
         rejection = admission.admit(queue, admission.find_payer(queue, session), cost, is_started)
-    elif set_name and framework_results.is_dropped(queue, (find_store(tube), set_name)):
+    elif set_name and not queue.access.allows(session.login, Right.PUT, store, queue.now_ms):
+        return r.NotAuthorized()  # the set and its mark belong to the store
+    elif set_name and framework_results.is_dropped(queue, (store, set_name)):
         return r.InsertedMany(0, 1, False)
     else:
         keeping = Keeping(owner, set_name, value.is_final and not set_name)

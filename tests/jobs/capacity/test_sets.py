@@ -10,6 +10,7 @@ from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.schema.users import Right
 from raftd.server.native.workflows import find_child_results
 from tests.jobs.capacity.harness import (
     ANN,
@@ -162,6 +163,25 @@ def test_chord_of_another_store_is_another_set():
         queue.perform(value(str(number), tube="results;other;chord-unlock-7"))
     assert queue.read("dropped chord-unlock-7", "results;other") == b"memory"
     assert read_chord(queue, 7) == [b"3", None, None]
+
+
+def test_member_of_a_set_needs_the_right_to_put_into_its_store():
+    queue, tube = Tenants(), f"{RESULTS};own"
+    queue.as_user(4, queue.user("guest", (Right.PUT, tube)))
+    assert queue.perform(o.SetValue(tube, "key", b""), 4) == r.ValueSet(True)
+    joining = o.SetValue(tube, "key", b"", set_name="chord-unlock-7")
+    assert queue.perform(joining, 4) == r.NotAuthorized()
+
+
+def test_restore_continues_the_conversion_of_an_upgrade(monkeypatch):
+    monkeypatch.setattr(upgrade_sweep, "MAX_SWEPT_JOBS", 1)
+    queue = Queue(9)
+    queue.do(*(c.Perform(1, member(7, number)) for number in range(3)))
+    queue.entry(c.Features(10))
+    queue.machine.close_all_sessions()
+    while queue.machine.is_converting:
+        queue.later(0)
+    assert len(queue.machine.sets.by_key[RESULTS, "chord-unlock-7"].ids) == 3
 
 
 def test_on_disk_sets_give_way_to_jobs_only_while_space_is_low():

@@ -175,6 +175,9 @@ def _put_value(
         value = [name, None if is_pinned else owner, "", True]
         refusal = _admit_old_value(model, key, put, cost, old if is_pinned else None, is_pinned)
     else:
+        store, _ = budgets.to_set_key(put.tube, set_name)
+        if set_name and model.users and not access.allows(model, key, "put", store):
+            return [access.NOT_AUTHORIZED]
         if set_name and budgets.is_dropped(model, put.tube, set_name):
             return [_INSERTED_MANY, 0, 1, False]
         value, is_worker = [name, owner, set_name, is_final and not set_name], access.may_work(user)
