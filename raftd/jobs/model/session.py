@@ -44,7 +44,7 @@ class AnySession:
         self.key = key
         self.name = ""  # name of the client, if known
         self.login: Login | None = None  # None: not authenticated
-        #: The user who has created a client session, or the last user of any closed session
+        #: The creator of a client session, or the last user of any closed session
         #: (`Access.identity`).
         self.owner = ""
         self.is_closed = False

@@ -907,7 +907,7 @@ class Model:
         return puts.store_value(self, *value)
 
     def error_stored(self, job: dict[str, Any]) -> None:
-        """Make the user who has ended the attempt the owner of the job's errors."""
+        """Count the job's errors for the user of the attempt that has just ended."""
         if self.level >= budgets.LEVEL:
             job["error owner"] = job["ended by"]
 
