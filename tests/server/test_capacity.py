@@ -156,7 +156,8 @@ def test_evictions_are_counted_and_logged_once_per_minute():
         path = f"/v1/jobs/{job['id']}?token={job['token']}"
         assert http.request("DELETE", path, {"result": "r" * (LIMIT // 10)})[0] == 204
         listeners.cluster.run(200)
-    assert scrape(http.node, "evictions_total") == {"key": 0, "result": 6, "value": 0}
+    evictions = {"key": 0, "result": 6, "value": 0, "set": 0, "traceback": 0, "error": 0}
+    assert scrape(http.node, "evictions_total") == evictions
     assert http.request("GET", "/v1/jobs/1/outcome")[1]["error"].startswith("the result is gone")
     assert (count_lines(log, "evicted "), count_lines(log, "evicted 1 results")) == (1, 1)
     listeners.cluster.run(61_000)
@@ -188,9 +189,9 @@ def start_with_quota(level):
     return request
 
 
-@pytest.mark.parametrize(("level", "is_free"), [(8, True), (FEATURE_LEVEL, False)])
+@pytest.mark.parametrize(("level", "is_free"), [(8, True), (9, False)])
 @pytest.mark.parametrize("action", ["delete", "finish"])
-def test_result_over_quota_is_rejected_and_its_job_stays_reserved(action, level, is_free):
+def test_result_over_quota_is_rejected_at_level_9(action, level, is_free):
     request = start_with_quota(level)
     request("PUT", "/v1/tubes/t/policy", {"retain_s": 60})
     request("POST", PUT, [{"body": "x"}] * 3)
@@ -207,6 +208,15 @@ def test_result_over_quota_is_rejected_and_its_job_stays_reserved(action, level,
     assert request("DELETE", f"/v1/jobs/2?token={second['token']}")[0] == 204
 
 
+def test_result_over_quota_delays_the_next_put():
+    request = start_with_quota(FEATURE_LEVEL)
+    request("PUT", "/v1/tubes/t/policy", {"retain_s": 60})
+    request("POST", PUT, [{"body": "x"}] * 2)
+    for job in request("POST", "/v1/reserve", {"tubes": ["t"], "count": 2})[1]["jobs"]:
+        assert request(*create_request("delete", job, "r" * 10_000))[0] == 204
+    assert request("POST", PUT, {"body": "x"})[0] == 429
+
+
 def test_schedule_over_quota_is_rejected():
     request = start_with_quota(FEATURE_LEVEL)
     schedule = {"tube": "t", "body": "x" * 10_000, "cron": "0 0 1 1 *"}
@@ -217,17 +227,29 @@ def test_schedule_over_quota_is_rejected():
     assert request("DELETE", "/v1/schedules/a")[0] == 204
 
 
-@pytest.mark.parametrize(
-    ("action", "too_large"), [("delete", "too-large"), ("finish", "job-too-large")]
-)
-def test_result_for_a_parent_needs_room_and_its_job_stays_reserved(action, too_large):
-    listeners, _ = start(LIMIT // 2)
+def reserve_child_at_the_limit(level):
+    listeners, _ = start(LIMIT // 2, level=level)
     http = Listener(listeners.cluster, 1)
     http.request("PUT", "/v1/tubes/t/policy", {"retain_s": 60})
     http.request("POST", "/v1/tubes/parents/jobs", {"body": "x", "open_s": 600})
     http.request("POST", PUT, {"body": "x", "parent": 1})
     (job,) = http.reserve()
     fill(listeners.line())
+    return http, job
+
+
+@pytest.mark.parametrize("action", ["delete", "finish"])
+def test_result_that_does_not_fit_fails_only_the_parent(action):
+    http, job = reserve_child_at_the_limit(FEATURE_LEVEL)
+    assert http.request(*create_request(action, job, "r" * 60_000))[0] < 300
+    assert http.problem("GET", "/v1/jobs/1/children/results") == (410, "results-gone")
+
+
+@pytest.mark.parametrize(
+    ("action", "too_large"), [("delete", "too-large"), ("finish", "job-too-large")]
+)
+def test_result_for_a_parent_needs_room_at_level_9(action, too_large):
+    http, job = reserve_child_at_the_limit(9)
     assert http.problem(*create_request(action, job, "r" * 60_000)) == (413, too_large)
     assert http.problem(*create_request(action, job, "r" * 30_000)) == (503, "overloaded")
     assert http.request("GET", "/v1/jobs/2")[1]["state"] == "reserved"

@@ -763,7 +763,7 @@ def test_size_of_reserve_reply_is_limited():
 def test_reads_append_no_log_entries():
     cluster, listener = create_listener()
     listener.request("PUT", "/v1/tubes/t")
-    cluster.run(200)
+    assert cluster.run(2_000, lambda: listener.node.machine.space.disk_limit_bytes > 0)
     before = listener.node.machine.applied_index
     for path in (
         "/v1/tubes",

@@ -84,7 +84,7 @@ def estimate_shared_bytes(queue: Queue) -> int:
 
 def estimate_uncounted_bytes(queue: Queue) -> int:
     """Return the memory of the kept data that does not count toward the limit."""
-    usage = measure(queue, Usage())
+    usage = queue.usage
     return queue.kept.size_bytes - (usage.queue_bytes - usage.job_bytes)
 
 
