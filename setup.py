@@ -84,6 +84,7 @@ setup(
             "greenstalk>=2.1",
             "gevent>=24.2",
             "gunicorn>=25.1",
+            "redis>=5",
             *(requirement for extra in frameworks.values() for requirement in extra),
             "opentelemetry-sdk>=1.30",
             "pytest-twisted>=1.14",

@@ -30,18 +30,22 @@ _REQUEST_BYTES = 1 << 20
 _NUMBER_BYTES = 20
 
 
-@cache
-def _connect() -> socket.socket:
-    """Start the server, which exits with this process. Return a connection to it."""
+def start_server(*arguments: str) -> socket.socket:
+    """Start a Python program that calls `serve`. It exits when the returned socket is closed."""
     own_socket, other_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with other_socket:
         subprocess.Popen(
-            [sys.executable, __file__, str(other_socket.fileno())],
+            [sys.executable, *arguments, str(other_socket.fileno())],
             pass_fds=[other_socket.fileno()],
             stdin=subprocess.DEVNULL,
             start_new_session=True,
         )
     return own_socket
+
+
+@cache
+def _connect() -> socket.socket:
+    return start_server(__file__)
 
 
 class ForkedProcess:
@@ -53,6 +57,7 @@ class ForkedProcess:
         files: tuple[IO[Any], IO[Any], IO[Any]],
         cwd: str | os.PathLike[str] | None = None,
         env: Mapping[str, str] | None = None,
+        server: socket.socket | None = None,
     ) -> None:
         """Start a process. `files` are its standard input, output and error."""
         request = json.dumps([arguments, os.fspath(cwd or os.getcwd()), dict(env or os.environ)])
@@ -60,7 +65,7 @@ class ForkedProcess:
         self._status, other_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with other_socket:
             descriptors = [file.fileno() for file in (*files, other_socket)]
-            socket.send_fds(_connect(), [request.encode()], descriptors)
+            socket.send_fds(server or _connect(), [request.encode()], descriptors)
         self.pid = int(self._status.recv(_NUMBER_BYTES))
         self.returncode: int | None = None
 
@@ -135,7 +140,7 @@ def run(
     )
 
 
-def _serve(requests: socket.socket) -> list[str]:
+def serve(requests: socket.socket) -> list[str]:
     """Fork a process for each request, and a second process that reports its exit status.
 
     Return the arguments, only in the forked process.
@@ -226,5 +231,5 @@ if __name__ == "__main__":
     ticks = int(SHORT_INTERVAL_S * 1000) // TICK_MS
     compaction.SNAPSHOT_RETRY_TICKS = compaction.RECLAIM_TICKS = ticks
     gc.freeze()
-    sys.argv = _serve(socket.socket(fileno=int(sys.argv[1])))
+    sys.argv = serve(socket.socket(fileno=int(sys.argv[1])))
     _run(twistd.run if sys.argv[0] == "twistd" else partial(main, prog_name="raftd"))

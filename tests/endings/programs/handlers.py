@@ -1,0 +1,20 @@
+"""The handlers for `raftd work`."""
+
+from raftd.work import Snooze
+from tests.endings.programs.common import LIMIT_S, put, run, run_async
+
+
+def snooze():
+    raise Snooze(0)
+
+
+def handle(job):
+    return run(job.text, snooze)
+
+
+async def handle_async(job):
+    return await run_async(job.text, snooze)
+
+
+def send(name):
+    put(name, time_limit=LIMIT_S if name == "hang" else None)
