@@ -311,7 +311,7 @@ class Job(JobView):
             elif error is None:
                 self.delete()
             elif self._client._is_failure(error, self.id):
-                self._apply(job_calls.conclude(self._jobs, error), wait=True)
+                self._apply(job_calls.conclude(self._reservation.job, error), wait=True)
             else:  # the worker is stopping, so the job has not failed
                 self._apply(job_calls.release_interrupted(self._reservation.job), wait=True)
         except LostReservation as loss:

@@ -319,7 +319,7 @@ class TwistedJob(JobView):
                 elif error is None:
                     await self.delete()
                 elif self._client._is_failure(error, self.id):
-                    await self._apply(job_calls.conclude(self._jobs, error), wait=True)
+                    await self._apply(job_calls.conclude(self._reservation.job, error), wait=True)
                 else:  # the worker is stopping, so the job has not failed
                     await self._apply(
                         job_calls.release_interrupted(self._reservation.job), wait=True

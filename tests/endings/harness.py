@@ -190,7 +190,12 @@ class Cell:
         handler = (_PROGRAMS / "handle.mjs").read_text()
         source = re.sub(r"(?ms)^async function handle.*?^}", "", find_block("// worker.mjs"))
         return subprocess.Popen(
-            ["node", "--input-type=module", "-e", handler + source.replace("shop.orders", self._tube)],
+            [
+                "node",
+                "--input-type=module",
+                "-e",
+                handler + source.replace("shop.orders", self._tube),
+            ],
             cwd=self._directory,
             env=self._environment,
             stdout=self._log,

@@ -31,9 +31,9 @@ from raftd.wire.validation import find_search_problem
 #: Maximum number of jobs per `reserve_many` call. The call is split into several requests, because
 #: a single large command would delay other clients.
 MAX_RESERVE_COUNT = 1_000
-#: The first and the longest delay of a job whose processing is interrupted again and again.
-_FIRST_INTERRUPTED_DELAY_MS = 100
-_MAX_INTERRUPTED_DELAY_MS = 60_000
+#: The first and the longest delay of a job that is released again and again.
+_FIRST_RELEASE_DELAY_MS = 100
+_MAX_RELEASE_DELAY_MS = 60_000
 
 # -- reserve ------------------------------------------------------------------------------------
 
@@ -120,10 +120,11 @@ def _count_changes(operation: operations.JobsOperation) -> Call[int]:
     return Call(operation, r.UnchangedJobs, lambda reply: len(operation.jobs) - len(reply.jobs))
 
 
-def conclude(jobs: list[operations.JobAndToken], error: BaseException) -> operations.Operation:
+def conclude(job: r.Job, error: BaseException) -> operations.Operation:
     """Return the operation that finishes a job whose processing has raised `error`."""
+    jobs = [(job.id, job.token)]
     if isinstance(error, verdicts.Snooze):
-        return operations.Release(jobs, _verdict_delay_ms(error))
+        return operations.Release(jobs, _verdict_delay_ms(error) or choose_release_delay_ms(job))
     if not isinstance(error, verdicts.Retry | verdicts.Bury):
         message, traceback = arguments.error(error), arguments.traceback(error)
         return operations.Fail(jobs, 0, message, default_backoff=True, traceback=traceback)
@@ -137,14 +138,19 @@ def conclude(jobs: list[operations.JobAndToken], error: BaseException) -> operat
 
 
 def release_interrupted(job: r.Job) -> operations.Release:
-    """Return the operation that releases a job whose processing was interrupted.
+    """Return the operation that releases a job whose processing was interrupted."""
+    return operations.Release([(job.id, job.token)], choose_release_delay_ms(job))
 
-    The job itself may be what stops each program. From its third reservation without a failure, it
+
+def choose_release_delay_ms(job: r.Job) -> int:
+    """Return the delay of a job that is interrupted, or snoozed without a delay.
+
+    Each attempt may end in this way. From its third reservation without a failure, the job
     therefore waits longer each time, so that the jobs behind it run.
     """
     doublings = job.reserves - job.failures - 3
-    delay_ms = 0 if doublings < 0 else _FIRST_INTERRUPTED_DELAY_MS << min(doublings, 32)
-    return operations.Release([(job.id, job.token)], min(delay_ms, _MAX_INTERRUPTED_DELAY_MS))
+    delay_ms = 0 if doublings < 0 else _FIRST_RELEASE_DELAY_MS << min(doublings, 32)
+    return min(delay_ms, _MAX_RELEASE_DELAY_MS)
 
 
 def _verdict_delay_ms(verdict: verdicts.Retry | verdicts.Snooze) -> int:

@@ -208,7 +208,7 @@ class Driver(ABC):
             )
             if must_fail and self.core.is_held(reservation):
                 # No caller awaits the result, so the job would otherwise be renewed forever.
-                failure = conclude([reservation.key], error.with_traceback(None))
+                failure = conclude(reservation.job, error.with_traceback(None))
                 self.core.finish(reservation, failure, self._now_s, inf, ignore)
             reservation.report_result(error)
         else:

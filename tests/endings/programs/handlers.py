@@ -1,10 +1,13 @@
 """The handlers for `raftd work`."""
 
+import time
+
 from raftd.work import Snooze
 from tests.endings.programs.common import LIMIT_S, put, run, run_async
 
 
 def snooze():
+    time.sleep(0.05)  # after shorter jobs, the worker would prefetch the healthy jobs
     raise Snooze(0)
 
 
