@@ -25,6 +25,8 @@ from tests.frameworks.harness import kill
 from tests.languages.harness import find_block
 
 WAIT_S = int(os.environ.get("W", 90))
+#: Seconds for which a blocked queue must stay blocked. Celery can delay an acknowledgement by two.
+_BLOCKED_S = 3
 _POLL_S = 0.1
 _PACKAGE = "tests.endings.programs"
 _PROGRAMS = Path(__file__).parent / "programs"
@@ -59,17 +61,17 @@ def _celery(pool, imports):
     return Worker("celery_app", command, f"gevent {imports}" if pool == "gevent" else imports)
 
 
-_POOLS = ("prefork", "solo", "threads", "gevent")
+POOLS = ("prefork", "solo", "threads", "gevent")
 WORKERS = {
     "work-threads": _work(f"{_PACKAGE}.handlers:handle"),
     "work-asyncio": _work(f"{_PACKAGE}.handlers:handle_async --threads 1"),
-    "work-command": _work("--exec ./command.sh"),
+    "work-command": _work("--exec {programs}/command.sh"),
     **{
         f"loop-{client}": Worker("loops", f"{_PACKAGE}.loops {client}", _WORK)
         for client in ("blocking", "asyncio", "twisted")
     },
-    **{f"celery-{pool}": _celery(pool, _RAFTD_CELERY) for pool in _POOLS},
-    **{f"redis-{pool}": _celery(pool, _CELERY) for pool in _POOLS},
+    **{f"celery-{pool}": _celery(pool, _RAFTD_CELERY) for pool in POOLS},
+    **{f"redis-{pool}": _celery(pool, _CELERY) for pool in POOLS},
     "dramatiq": Worker(
         "dramatiq_app",
         f"dramatiq {_PACKAGE}.dramatiq_app --processes 1 --threads 1",
@@ -125,7 +127,7 @@ class Cell:
         # Two bad jobs can take turns, and so block a tube although each of them waits.
         self._bad_count = 1 if ending == "hang" else 2
         self._processes = []
-        self._has_exited = False
+        self._has_exited, self._observed = False, ""
         self._url = url(servers.cluster)
 
     def run(self, expected):
@@ -140,13 +142,13 @@ class Cell:
             if expected == "running":  # nothing interrupts the job, so it keeps its worker
                 self._wait(lambda: self._count_starts()[self._ending])
                 self._processes.append(self._start_worker())
-            self._wait(lambda: self._observe() == (expected, True))
-            observed, have_finished = self._observe()
-            assert have_finished, f"the healthy jobs have not finished; see {self._directory}"
-            assert observed == expected, f"{observed}, not {expected}; see {self._directory}"
+            self._wait(lambda: self._observe() == expected)
+            if expected.endswith("#"):
+                self._wait(lambda: self._observe() != expected, _BLOCKED_S)
+            assert self._observed == expected, f"see {self._directory}"
             self._check_healthy_jobs()
 
-    def _wait(self, condition):
+    def _wait(self, condition, timeout_s=WAIT_S):
         def poll():
             for index, process in enumerate(self._processes):
                 if process.poll() is not None:
@@ -155,12 +157,14 @@ class Cell:
             return condition()
 
         with suppress(LocalError):  # the assertions explain what is missing
-            wait_for(poll, WAIT_S, interval_s=_POLL_S)
+            wait_for(poll, timeout_s, interval_s=_POLL_S)
 
     def _observe(self):
-        """Return the fate of the bad jobs, and whether the healthy jobs have finished."""
+        """Return the state of the cell, in the notation of the table."""
+        is_blocked = not self._have_healthy_jobs_finished()
         fates = "/".join(sorted(self._find_fates()))
-        return fates + "!" * self._has_exited, self._have_healthy_jobs_finished()
+        self._observed = fates + "!" * self._has_exited + "#" * is_blocked
+        return self._observed
 
     def _count_starts(self):
         return Counter((self._directory / "started").read_text().split())
@@ -185,8 +189,8 @@ class Cell:
 
     def _start_worker(self):
         if self._worker.command != "node":
-            command = self._worker.command.replace("./command.sh", str(_PROGRAMS / "command.sh"))
-            return self._fork(*command.format(tube=self._tube).split())
+            words = self._worker.command.split()
+            return self._fork(*(word.format(tube=self._tube, programs=_PROGRAMS) for word in words))
         handler = (_PROGRAMS / "handle.mjs").read_text()
         source = re.sub(r"(?ms)^async function handle.*?^}", "", find_block("// worker.mjs"))
         return subprocess.Popen(
@@ -236,13 +240,13 @@ class Cell:
     def _check_healthy_jobs(self):
         starts = self._count_starts()
         assert [starts[name] for name in _HEALTHY] == [1] * len(_HEALTHY), starts
-        blamed = {error.job for error in self._queue.errors(self._tube)}
+        assert not {error.job for error in self._queue.errors(self._tube)} & set(self._healthy)
         with AdminConnection(self._servers.cluster.address(1, "client"), WAIT_S) as connection:
             for id in self._healthy:
                 history = connection.send_request(w.HistoryRequest(0, id)).reply
                 events = [event.what for event in history.events]
                 assert events[-1] == "deleted", events
-                assert id not in blamed and not _FAILURES & set(events), (id, events)
+                assert not _FAILURES & set(events), events
 
 
 def _describe(job):
@@ -278,11 +282,9 @@ class RedisCell(Cell):
         queued, held = self._count_messages()
         if self._count_starts()[self._ending] > self._bad_count:
             return {"looping"}
-        if queued or held not in (0, self._bad_count):
-            return {f"{queued} queued and {held} held"}
-        if held:
+        if held and held == self._count_starts()[self._ending]:
             return {"running" if self._ending == "hang" else "hidden"}
-        return {"deleted"}
+        return {f"{queued} queued and {held} held" if queued or held else "deleted"}
 
     def _check_healthy_jobs(self):
-        """Do nothing: Redis repeats a healthy task whose acknowledgement is lost in a crash."""
+        assert max(self._count_starts()[name] for name in _HEALTHY) == 1

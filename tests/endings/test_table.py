@@ -16,6 +16,7 @@ fate of the bad jobs:
     looping   (Redis) requeued without a delay
     hidden    (Redis) unacknowledged until the visibility timeout
     !         the worker exits, and the test restarts it
+    #         (Redis) the healthy jobs do not run
     -N        the cell does not exist, for the reason N in `IMPOSSIBLE`
 
 All settings are the defaults or those of the manual, and no tube has a policy, except that:
@@ -34,30 +35,30 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.endings.harness import WORKERS, Cell, RedisCell, Servers
+from tests.endings.harness import POOLS, Cell, RedisCell, Servers
 from tests.languages.harness import require
 from tests.paths import ROOT
 
 TABLE = """
-               exception exit     group   crash    hang    requeue  unknown unreadable unencodable
-work-threads   failed    failed   failed  failed   failed  released -1      failed     done
-work-asyncio   failed    failed   failed  failed   failed  released -1      failed     done
-work-command   failed    failed   -2      failed   failed  -3       -1      failed     -4
-loop-blocking  failed    failed!  failed  failed!  running released -1      failed     failed
-loop-asyncio   failed    failed!  failed  failed!  failed  released -1      failed     failed
-loop-twisted   failed    failed!  failed  failed!  failed  released -1      failed     failed
-django         failed    failed   failed  failed   failed  released failed  buried     buried
-node           failed    failed!  failed  failed!  failed  -3       -1      failed     done
-dramatiq       retried   retried  retried failed!  retried retried  buried  buried     buried
-taskiq         acked     acked    acked   failed   acked   resent   buried  buried     buried
-celery-prefork acked     failed   acked   failed   buried  failed   buried  buried     acked
-celery-solo    acked     failed   acked   failed!  running failed   buried  buried     acked
-celery-threads acked     failed   acked   failed!  running failed   buried  buried     acked
-celery-gevent  acked     failed   acked   failed!  buried  failed   buried  buried     acked
-redis-prefork  deleted   looping  deleted looping  deleted looping  deleted deleted!   deleted
-redis-solo     deleted   hidden   deleted hidden!  running looping  deleted deleted!   deleted
-redis-threads  deleted   hidden   deleted hidden!  running looping  deleted deleted!   deleted
-redis-gevent   deleted   hidden   deleted hidden!  deleted looping  deleted deleted!   deleted
+               exception exit      group   crash   hang    requeue  unknown unreadable unencodable
+work-threads   failed    failed    failed  failed  failed  released -1      failed     done
+work-asyncio   failed    failed    failed  failed  failed  released -1      failed     done
+work-command   failed    failed    -2      failed  failed  -3       -1      failed     -4
+loop-blocking  failed    failed!   failed  failed! running released -1      failed     failed
+loop-asyncio   failed    failed!   failed  failed! failed  released -1      failed     failed
+loop-twisted   failed    failed!   failed  failed! failed  released -1      failed     failed
+django         failed    failed    failed  failed  failed  released failed  buried     buried
+node           failed    failed!   failed  failed! failed  -3       -1      failed     done
+dramatiq       retried   retried   retried failed! retried retried  buried  buried     buried
+taskiq         acked     acked     acked   failed  acked   resent   buried  buried     buried
+celery-prefork acked     failed    acked   failed  buried  failed   buried  buried     acked
+celery-solo    acked     failed    acked   failed! running failed   buried  buried     acked
+celery-threads acked     failed    acked   failed! running failed   buried  buried     acked
+celery-gevent  acked     failed    acked   failed! buried  failed   buried  buried     acked
+redis-prefork  deleted   looping   deleted looping deleted looping  deleted deleted!   deleted
+redis-solo     deleted   looping!# deleted hidden! running looping  deleted deleted!   deleted
+redis-threads  deleted   hidden#   deleted hidden! running looping  deleted deleted!   deleted
+redis-gevent   deleted   hidden#   deleted hidden! deleted looping  deleted deleted!   deleted
 """
 IMPOSSIBLE = {
     "-1": "the worker has one handler for the tube, so a job names no task",
@@ -71,6 +72,26 @@ FATES = {
     for worker, *fates in _ROWS
     for ending, fate in zip(ENDINGS, fates, strict=True)
     if fate not in IMPOSSIBLE
+}
+#: The pairs of fates on Redis and on raftd that are no difference.
+EQUIVALENT = {("deleted", "acked"), ("running", "running")}
+#: The words that identify an ending in the manual's table of differences, and those for each fate.
+SUBJECTS = {
+    "exit": "`SystemExit`",
+    "crash": "process is killed",
+    "hang": "hard time limits",
+    "requeue": "a requeued task",
+    "unknown": "unknown tasks",
+    "unreadable": "not a Celery message",
+}
+PHRASES = {
+    "failed": "backoff",
+    "buried": "buried",
+    "deleted": "discarded",
+    "looping": "without a delay",
+    "hidden": "visibility timeout",
+    "!": "worker exits",
+    "#": "block",
 }
 #: Number of cells that run at the same time. Most of them wait for a delay or a timeout.
 CONCURRENT_CELLS = 8
@@ -99,3 +120,17 @@ def runs(request, tmp_path_factory):
 @pytest.mark.parametrize("cell", FATES, ids="-".join)
 def test_bad_job_does_not_stop_the_others(runs, cell):
     runs[cell].result()
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_each_difference_from_redis_is_in_the_manual(ending):
+    manual = (ROOT / "docs/celery.md").read_text()
+    rows = re.findall(r"(?m)^\| (.*) \| (.*) \| (.*) \|$", manual.partition("| Redis | raftd |")[2])
+    for pool in POOLS:
+        fates = FATES[f"redis-{pool}", ending], FATES[f"celery-{pool}", ending]
+        if fates in EQUIVALENT:
+            continue
+        ((_, *texts),) = (row for row in rows if SUBJECTS[ending] in row[0])
+        for fate, other, text in zip(fates, reversed(fates), texts, strict=True):
+            for term in re.findall(r"\w+|\W", fate):
+                assert term in other or PHRASES[term] in text, f"{pool}: {fate}"

@@ -54,15 +54,20 @@ def run_twisted():
                 await defer.Deferred()
             await job.delete(json=handle(job))
 
-    async def main(reactor):
-        queue = TwistedClient(URL)
-        queue.startService()
-        jobs = queue.jobs(TUBE)
-        while job := await jobs.get():
+    async def consume(queue, reactor):
+        async for job in queue.jobs(TUBE):
             try:
                 await defer.ensureDeferred(process(job)).addTimeout(_find_limit_s(job), reactor)
             except Exception:
                 logging.exception("job %d", job.id)
+
+    async def main(reactor):
+        queue = TwistedClient(URL)
+        queue.startService()
+        try:
+            await consume(queue, reactor)
+        finally:
+            await queue.stopService()
 
     task.react(main)
 
