@@ -145,7 +145,7 @@ class Cell:
             self._wait(lambda: self._observe() == expected)
             if expected.endswith("#"):
                 self._wait(lambda: self._observe() != expected, _BLOCKED_S)
-            assert self._observed == expected, f"see {self._directory}"
+            assert self._observed == expected, f"{self._observed}; see {self._directory}"
             self._check_healthy_jobs()
 
     def _wait(self, condition, timeout_s=WAIT_S):

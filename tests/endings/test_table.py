@@ -94,15 +94,15 @@ PHRASES = {
     "#": "block",
 }
 #: Number of cells that run at the same time. Most of them wait for a delay or a timeout.
-CONCURRENT_CELLS = 8
+CONCURRENT_CELLS = 10
 
 
 @pytest.fixture(scope="module")
 def runs(request, tmp_path_factory):
     """The future of each selected cell. The slowest cells start first."""
     require("node", "redis-server")
-    parameters = (getattr(item, "callspec", None) for item in request.session.items)
-    cells = [spec.params["cell"] for spec in parameters if spec and "cell" in spec.params]
+    items = (item for item in request.session.items if item.path == request.path)
+    cells = [item.callspec.params["cell"] for item in items if "runs" in item.fixturenames]
     with ExitStack() as stack:
         servers = Servers(tmp_path_factory.mktemp("endings"), stack)
         pool = ThreadPoolExecutor(CONCURRENT_CELLS)
@@ -112,7 +112,7 @@ def runs(request, tmp_path_factory):
             kind = RedisCell if worker.startswith("redis") else Cell
             kind(servers, worker, ending).run(FATES[worker, ending])
 
-        cells.sort(key=lambda cell: cell[1] != "hang")
+        cells.sort(key=lambda cell: cell[1] not in ("hang", "crash"))
         yield {cell: pool.submit(run, *cell) for cell in cells}
 
 
