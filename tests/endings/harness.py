@@ -24,10 +24,10 @@ from tests.client.harness import url
 from tests.frameworks.harness import kill
 from tests.languages.harness import find_block
 
-WAIT_S = int(os.environ.get("W", 90))
+WAIT_S = 120
 #: Seconds for which a blocked queue must stay blocked. Celery can delay an acknowledgement by two.
 _BLOCKED_S = 3
-_POLL_S = 0.1
+_POLL_S = 0.25
 _PACKAGE = "tests.endings.programs"
 _PROGRAMS = Path(__file__).parent / "programs"
 _HEALTHY = ("before", "behind", "last")
@@ -41,14 +41,15 @@ class Worker(NamedTuple):
     imports: str  # the modules that its fork server imports
 
 
-_CLIENT = "raftd.client.blocking raftd.client.asynchronous"
-_WORK = f"{_CLIENT} raftd.cli.main raftd.work.thread_worker raftd.work.async_worker"
+_WORK = "raftd.cli.main raftd.work.thread_worker raftd.work.async_worker raftd.work.supervisor"
+_LOOPS = "raftd.client.asynchronous raftd.client.deferred raftd.work twisted.internet.epollreactor"
 _CELERY = (
     "celery.bin.celery celery.apps.worker celery.worker.consumer celery.worker.strategy "
     "celery.worker.components celery.app.amqp celery.app.control celery.concurrency.prefork "
-    "celery.backends.redis kombu.transport.redis"
+    "celery.events.state cffi.cparser"
 )
-_RAFTD_CELERY = f"{_CELERY} raftd.kombu raftd.celery.backend"
+_CELERY_ON_RAFTD = f"{_CELERY} raftd.kombu raftd.celery.backend raftd.celery.scheduled"
+_CELERY_ON_REDIS = f"{_CELERY} kombu.transport.redis celery.backends.redis"
 
 
 def _work(arguments):
@@ -67,11 +68,11 @@ WORKERS = {
     "work-asyncio": _work(f"{_PACKAGE}.handlers:handle_async --threads 1"),
     "work-command": _work("--exec {programs}/command.sh"),
     **{
-        f"loop-{client}": Worker("loops", f"{_PACKAGE}.loops {client}", _WORK)
+        f"loop-{client}": Worker("loops", f"{_PACKAGE}.loops {client}", _LOOPS)
         for client in ("blocking", "asyncio", "twisted")
     },
-    **{f"celery-{pool}": _celery(pool, _RAFTD_CELERY) for pool in POOLS},
-    **{f"redis-{pool}": _celery(pool, _CELERY) for pool in POOLS},
+    **{f"celery-{pool}": _celery(pool, _CELERY_ON_RAFTD) for pool in POOLS},
+    **{f"redis-{pool}": _celery(pool, _CELERY_ON_REDIS) for pool in POOLS},
     "dramatiq": Worker(
         "dramatiq_app",
         f"dramatiq {_PACKAGE}.dramatiq_app --processes 1 --threads 1",
@@ -82,7 +83,11 @@ WORKERS = {
         f"taskiq worker {_PACKAGE}.taskiq_app:broker --workers 1 --max-async-tasks 1",
         "taskiq.cli.worker.cmd raftd.taskiq",
     ),
-    "django": Worker("django_app", "django raftd_worker", f"{_WORK} django.db.models django.test"),
+    "django": Worker(
+        "django_app",
+        f"django raftd_worker --settings {_PACKAGE}.django_settings",
+        f"{_WORK} django.db.migrations django.test",
+    ),
     "node": Worker("node_app", "node", _WORK),
 }
 
@@ -178,7 +183,6 @@ class Cell:
             "BROKER_URL": self._url,
             "RAFTD_URL": url(self._servers.cluster),
             "RAFTD_HTTP": "http://{}:{}".format(*self._servers.cluster.address(1, "http")),
-            "DJANGO_SETTINGS_MODULE": f"{_PACKAGE}.django_settings",
         }
 
     def _fork(self, *arguments):
@@ -223,7 +227,7 @@ class Cell:
         assert len(self._healthy) == len(_HEALTHY)
 
     def _have_healthy_jobs_finished(self):
-        return not any(map(self._queue.peek, self._healthy))
+        return not any(self._queue.peek(id) for id in reversed(self._healthy))
 
     def _find_fates(self):
         jobs = list(self._queue.find(self._tube))

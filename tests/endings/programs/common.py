@@ -8,8 +8,6 @@ import signal
 import sys
 import time
 
-from raftd.client import Client
-
 URL, TUBE = os.environ["BROKER_URL"], os.environ["TUBE"]
 #: The time limit in seconds of a job that hangs. Healthy jobs have no limit.
 LIMIT_S = 1
@@ -64,10 +62,12 @@ async def run_async(name, requeue):
 
 
 def put(body, **options):
-    """Put a message without a framework."""
+    """Put a message without a framework. Each program imports only the client of its broker."""
     if URL.startswith("redis:"):
         from redis import Redis
 
         Redis.from_url(URL).lpush(TUBE, body)
     else:
+        from raftd.client import Client
+
         Client.shared(URL).put(TUBE, body, **options)

@@ -1,10 +1,13 @@
 """The tasks of the project in `django_settings.py`."""
 
+import os
+
 import django
 
 from tests.endings.programs.common import LIMIT_S, TUBE, run
 from tests.endings.programs.handlers import snooze
 
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.endings.programs.django_settings")
 if django.VERSION >= (6,):
     from django.tasks import task
 else:
