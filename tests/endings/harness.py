@@ -161,7 +161,7 @@ class Cell:
                     self._has_exited, self._processes[index] = True, self._start_worker()
             return condition()
 
-        with suppress(LocalError):  # the assertions explain what is missing
+        with suppress(LocalError):  # the caller reports the last observed state
             wait_for(poll, timeout_s, interval_s=_POLL_S)
 
     def _observe(self):

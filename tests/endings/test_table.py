@@ -73,7 +73,7 @@ FATES = {
     for ending, fate in zip(ENDINGS, fates, strict=True)
     if fate not in IMPOSSIBLE
 }
-#: The pairs of fates on Redis and on raftd that are no difference.
+#: The fates on Redis and on raftd that have the same effect.
 EQUIVALENT = {("deleted", "acked"), ("running", "running")}
 #: The words that identify an ending in the manual's table of differences, and those for each fate.
 SUBJECTS = {
