@@ -26,7 +26,7 @@ from raftd.client.calls.arguments import (
     whole_number,
 )
 from raftd.client.calls.base import Call
-from raftd.client.errors import ALLOWANCE_USED_UP, KeyReused, NotFound, Refused, TubeFull
+from raftd.client.errors import KeyReused, NotFound, Refused, TubeFull
 from raftd.client.results import UniquePutResult
 from raftd.client.retry import Duration
 from raftd.schema import operations
@@ -48,6 +48,8 @@ is_follow_up: ContextVar[bool | None] = ContextVar("raftd_is_follow_up", default
 may_overfill: ContextVar[bool] = ContextVar("raftd_may_overfill", default=False)
 #: Whether puts are a framework's retry of a failed task. Only the brokers set it.
 is_retry: ContextVar[bool] = ContextVar("raftd_is_retry", default=False)
+#: The notices of the task that a broker is sending.
+notices: ContextVar[operations.Notices | None] = ContextVar("raftd_notices", default=None)
 
 
 class PutOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,6 +137,7 @@ def put(tube: str, bodies: list[bytes], options: PutOptions) -> Call[list[int]]:
         is_pinned=options.is_pinned,
         may_overfill=may_overfill.get(),
         is_retry=is_retry.get(),
+        notices=notices.get(),
     )
     if key:
         fingerprint = _fingerprint(operation, options.run_at)
@@ -154,10 +157,6 @@ def _reject_put(put: operations.Put, reply: object) -> None:
             if put.only_existing or not causes:
                 causes.append(f"tube {name} does not exist")
             raise NotFound(f"{', or '.join(causes)}; no job was put")
-        case r.OutOfMemory() if put.is_follow_up:
-            raise TubeFull(f"cannot put jobs: {ALLOWANCE_USED_UP}, or the user may not work")
-        case r.OutOfMemory():
-            raise TubeFull("cannot put jobs: the cluster is low on memory or disk space")
         case r.TubeFull():
             raise TubeFull(f"tube {name} is full (policy limit reached); no job was put")
         case r.KeyReused():

@@ -219,12 +219,13 @@ class SimSession:
                     else self._choose_job(x)
                 )
                 self._wait(id, z)
+            case "put value" if y % 3 == 0:
+                self._request(workflows.choose_task(Random(x), tube, self._make_body(x)))
             case "put value":
                 self._request(workflows.choose_value(Random(x), self._make_body(x)))
             case "wait for value":
-                put = workflows.choose_value(Random(x), b"")
-                assert put.unique is not None
-                self._wait((put.tube, put.unique.key), z)
+                after = self._choose_job(x) if self._jobs and y % 2 else 0
+                self._wait((*workflows.choose_key(Random(x)), after), z)
             case "prefetch":
                 self._prefetch(tube, y, z)
             case "workflow" | "import":
