@@ -15,6 +15,7 @@ import msgspec
 from raftd.client.asynchronous import AsyncJob
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt
 from raftd.client.calls import arguments
+from raftd.client.calls.jobs import choose_release_delay_ms
 from raftd.client.calls.puts import mark_puts
 from raftd.client.calls.tracing import ProcessSpan
 from raftd.client.calls.workflows import FAILED_STEP
@@ -191,7 +192,7 @@ class Attempt:
         elif self.error is None and job._reservation.needs_successors and job.is_held:
             self.outcome = AttemptOutcome("failed", FAILED_STEP, retry_delay_s, unless_backoff=True)
         else:
-            self.outcome = _determine_outcome(self.error, retry_delay_s)
+            self.outcome = _determine_outcome(self.error, retry_delay_s, job)
             if self.value is not None:
                 self._encode_result()
 
@@ -360,13 +361,18 @@ def _choose_retry_delay_s(failures: int) -> float:
     return min(_FIRST_RETRY_DELAY_S * (1 << doublings), _MAX_RETRY_DELAY_S)
 
 
-def _determine_outcome(error: BaseException | None, retry_delay_s: float) -> AttemptOutcome:
+def _determine_outcome(
+    error: BaseException | None, retry_delay_s: float, job: Any
+) -> AttemptOutcome:
     """Return a job's outcome. `error` is the exception that its function raised, if any."""
     match error:
         case None:
             return AttemptOutcome("done")
         case Snooze(seconds=seconds):
-            return AttemptOutcome("snoozed", "", float(limit_delay_s(seconds)))
+            delay_s = float(limit_delay_s(seconds))
+            if not delay_s and retry_delay_s:
+                delay_s = choose_release_delay_ms(job._reservation.job) / 1000
+            return AttemptOutcome("snoozed", "", delay_s)
         case Retry(seconds=seconds, error=reason):
             return AttemptOutcome("failed", reason, float(limit_delay_s(seconds)))
         case DeadLetter(error=reason):
