@@ -402,7 +402,7 @@ class RaftdResultBackend(ResultBackend):
     def _store(self, message_key: str, result: Any, ttl: int) -> None:
         client = shared_client(self.url)
         store = ResultStore(client, self.namespace)
-        value = self.encoder.encode(result)
         with _convert_errors(), record_errors():
+            value = self.encoder.encode(result)
             ttl_s = check_ttl(float(ttl) / 1000)  # Dramatiq's Redis backend also accepts text
             persist(client, partial(store.set, message_key, value, ttl_s))

@@ -27,6 +27,7 @@ from raftd.client.brokers.follow_ups import (
     mark_retry,
     persist_async,
     publish_async,
+    record_errors,
     report_unpublished,
     set_attempt,
 )
@@ -370,7 +371,9 @@ class RaftdResultBackend(AsyncResultBackend):
         await self._clients.close()
 
     async def set_result(self, task_id: str, result: TaskiqResult[Any]) -> None:
-        await self._set(f"result {task_id}", result.model_dump_json())
+        with record_errors():
+            text = result.model_dump_json()
+        await self._set(f"result {task_id}", text)
 
     async def is_result_ready(self, task_id: str) -> bool:
         """Return whether a task has ended, even if its result was evicted."""
