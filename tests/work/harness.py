@@ -352,7 +352,7 @@ def put_failed_job(queue: Client, tube: str, body: str, failures: int) -> int:
     """Put a job with `failures` failed attempts. It is delayed until it is kicked."""
     id = queue.put(tube, body)
     for _ in range(failures):
-        queue.reserve(tube).fail()
+        queue.reserve(tube).fail(unless_backoff=True)  # without the default backoff
     queue.reserve(tube).release(600)
     return id
 

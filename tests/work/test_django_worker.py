@@ -37,7 +37,7 @@ def test_frozen_process_is_replaced(project, queue, workers):
 def test_retry_delay_grows(project, queue, workers):
     (id,) = project.enqueue("1 / 0")
     for _ in range(10):
-        queue.reserve(workers.tube).fail()
+        queue.reserve(workers.tube).fail(unless_backoff=True)  # without the default backoff
     project.run([*WORKER, "--burst"])
     assert queue.peek(id).delay == 256
 
