@@ -29,11 +29,14 @@ def test_whole_page_is_shown(page):
     "arguments",
     [("sizing", "mem"), ("sizing", "Memory"), ("sizing.md#memory",), ("operations.md#memory",)],
 )
-def test_section_is_shown_with_its_subsections(arguments):
+def test_section_is_shown_alone(arguments):
     output = run(*arguments).output
     assert output.startswith("## Memory\n")
-    assert "### Kept data" in output
     assert "## Disk" not in output
+
+
+def test_section_is_shown_with_its_subsections():
+    assert "### Kept data" in run("sizing", "limits").output
 
 
 #: The sections of the pages that have been split since.

@@ -26,6 +26,7 @@ from raftd.schema import replies as r  # noqa: E402
 from raftd.schema.operations import Put, SetValue  # noqa: E402
 from raftd.testing.local_cluster import LocalCluster, wait_for  # noqa: E402
 from tests.client.harness import record_puts, reject_operations, url  # noqa: E402
+from tests.frameworks.celery_requests import take_requests  # noqa: E402
 from tests.frameworks.harness import evict_values  # noqa: E402
 
 WAIT_S = 20
@@ -41,17 +42,6 @@ def app(node_url):
     with celery.Celery(broker=node_url, backend=node_url, task_default_queue=str(uuid4())) as app:
         yield app
     previous.set_current()
-
-
-def take_requests(app):
-    """Remove the tasks from the queue, and return their requests."""
-    requests = []
-    with app.connection() as connection:
-        queue = app.conf.task_default_queue
-        while message := connection.default_channel.basic_get(queue, no_ack=True):
-            args, _, embedded = message.payload
-            requests.append(Context(message.headers, args=args, **embedded))
-    return requests
 
 
 def start_chord(app, size, body=None):

@@ -16,7 +16,7 @@ from raftd.client.brokers.batches import run_steps  # noqa: E402
 from raftd.client.brokers.result_store import ResultStore  # noqa: E402
 from raftd.testing.local_cluster import LocalCluster  # noqa: E402
 from tests.client.harness import url  # noqa: E402
-from tests.frameworks.test_celery_backend import take_requests  # noqa: E402
+from tests.frameworks.celery_requests import take_requests  # noqa: E402
 
 #: A body of this size stays in memory. No budget holds `COUNT` of them.
 BODY, COUNT = bytes(500), 1_400

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 
@@ -13,6 +12,7 @@ from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalNode
 from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster
+from tests.processes.mixed_cluster import make_environment
 from tests.released.record_program import VARIANTS, find_recorded, run_program
 from tests.released.structs import is_compatible
 from tests.released.versions import RELEASED, extract_source
@@ -21,10 +21,6 @@ from tests.released.versions import RELEASED, extract_source
 CLIENT_LEVELS = [6, *(pytest.param(level, marks=pytest.mark.load) for level in (7, 8, 9))]
 #: The version number of each released level.
 VERSIONS = {1: "0.1.0", 6: "0.1.0", 7: "0.2.0", 8: "0.3.0", 9: "0.4.0"}
-
-
-def make_environment(source, url=""):
-    return {**os.environ, "PYTHONPATH": str(source), "RAFTD_URL": url}
 
 
 class SourceCluster(ProcessCluster):

@@ -17,8 +17,7 @@ from raftd.client import Client
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import wait_for
 from tests.client.harness import url
-from tests.processes.test_released_commands import make_environment
-from tests.processes.test_upgrade import MixedCluster
+from tests.processes.mixed_cluster import MixedCluster, make_environment
 from tests.released.versions import REPOSITORY, extract_source
 
 pytestmark = pytest.mark.load

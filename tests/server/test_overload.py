@@ -22,7 +22,7 @@ from tests.jobs.capacity.harness import RESULTS, value
 from tests.jobs.harness import JOB
 from tests.node.harness import started
 from tests.server.harness import Client, Listeners, change_access, make_users
-from tests.server.test_capacity import LIMIT, TOKEN, count_lines, fill, show_status, start
+from tests.server.limited_nodes import LIMIT, TOKEN, count_lines, fill, show_status, start
 from tests.web.harness import PUT, Listener, scrape
 from tests.wire.harness import STATUS
 

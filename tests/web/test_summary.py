@@ -57,6 +57,8 @@ def test_summary_is_sent_after_changes_up_to_once_per_second():
 
 def test_summary_of_any_node_has_progress_of_all_members():
     cluster, page = open_page()
+    # The statuses are from different times, so the last entry of the startup must precede them.
+    assert cluster.run(1_000, lambda: cluster[1].machine.space.disk_limit_bytes > 0)
     stream = page.open()
     cluster.run(2_500)
     summary = newest(stream)
