@@ -40,6 +40,10 @@ class Step:
     lost_s: list[float] = field(default_factory=list)
 
 
+#: The errors that the last release raises instead of their subclasses.
+_BASE_CLASSES = {"MemoryFull": "TubeFull", "DiskFull": "TubeFull"}
+
+
 class Ledger:
     """The state of the orders, according to the records."""
 
@@ -85,7 +89,8 @@ class Ledger:
         elif event == "placed":
             self.last_placed_s[order["placing"]["counter"]] = order["placing"]["time_s"]
         elif event == "not placed":
-            self.rejections_s[record["error"].partition("(")[0]].append(record["time_s"])
+            kind = record["error"].partition("(")[0]
+            self.rejections_s[_BASE_CLASSES.get(kind, kind)].append(record["time_s"])
         elif event == "told":
             record["may_be_gone"] = self.allows_gone_results
 
