@@ -18,7 +18,7 @@ import pytest
 
 import raftd.client
 from raftd.client import AsyncClient, Client, NotFound, Successor
-from raftd.client.core import deletes
+from raftd.client.core import deletes, subscriptions
 from raftd.client.drivers import thread
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import url
@@ -358,6 +358,30 @@ def test_subscription_outlives_a_cancelled_consumer(address, tube):
             assert (await queue.stats(tube)).reserved == 2  # the first job still uses its credit
             await first.delete()
             assert (await jobs.get(10)).text == "third"
+
+    asyncio.run(run())
+
+
+def test_polling_with_timeouts_shorter_than_a_round_trip(address, observer, tube, monkeypatch):
+    async def poll(jobs):
+        task = asyncio.create_task(jobs.get())
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+        return None if task.cancelled() else task.result()
+
+    async def run():
+        async with AsyncClient(address) as queue:
+            jobs = queue.jobs(tube, prefetch=2)
+            assert await poll(jobs) is await poll(jobs) is None
+            await queue.put(tube, "x")
+            assert (await queue.stats(tube)).reserved == 1
+            await (await poll(jobs)).delete()
+
+            monkeypatch.setattr(subscriptions, "_POLL_PAUSE_S", 0.05)
+            assert await poll(jobs) is None
+            await queue.put(tube, "x")
+            await asyncio.to_thread(check_released, observer, tube, "the last poll")
 
     asyncio.run(run())
 

@@ -104,9 +104,11 @@ class Core(Subscriptions):
                 [key for key, held in self.reservations.items() if held.touch_s <= now_s], now_s
             )
             self._send_progress(now_s)
-            for subscription in self._subscriptions.values():
+            for subscription in list(self._subscriptions.values()):
                 self._discard_expired(subscription, now_s)
-                if subscription.unsent_credit > 0:  # do not wait for further jobs to finish
+                if now_s >= subscription.suspend_s:
+                    self._suspend_now(subscription, now_s)
+                elif subscription.unsent_credit > 0:  # do not wait for further jobs to finish
                     self._send_credit(subscription)
         elif self._link.has_tried_all and not self._is_outage_reported and self._waits_for_jobs():
             # Other calls raise an error after their timeout, but a worker would wait silently.

@@ -170,6 +170,10 @@ class Subscription:
         self.is_closed = False
         #: Whether no jobs are reserved until the program asks for the next job.
         self.is_suspended = False
+        #: Whether the program has asked for a job after an interruption, as a polling loop does.
+        self.was_resumed = False
+        #: Time at which the subscription is suspended, unless the program asks for a job first.
+        self.suspend_s = inf
         self.id = 0  # subscribe request id, or 0 before it is sent
         self.received = 0  # sequence number of the last pushed job
         self.last_key: operations.JobAndToken = (0, 0)  # of the last pushed job
@@ -185,6 +189,7 @@ class Subscription:
 
     def pop(self) -> Reservation | None:
         """Remove and return the first job in `ready`, or return None."""
+        self.suspend_s = inf
         try:
             return self.ready.popleft() if self.ready else None
         except IndexError:

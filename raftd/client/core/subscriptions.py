@@ -19,6 +19,8 @@ from raftd.schema.levels import ATTEMPTS_LEVEL
 #: The client confirms pushed jobs once they total this many bytes. Nodes stop pushing at
 #: 1 MiB of unconfirmed jobs.
 _CONFIRM_BYTES = 256 << 10
+#: Seconds for which a polling program can pause after a timeout without losing its prefetched jobs.
+_POLL_PAUSE_S = 5.0
 
 
 class Subscriptions(CancelNotices):
@@ -34,6 +36,7 @@ class Subscriptions(CancelNotices):
         self._on_stopped: Callable[[], object] = ignore
 
     def subscribe(self, subscription: Subscription, now_s: float) -> None:
+        subscription.was_resumed |= subscription.is_suspended
         subscription.is_suspended = False
         if self.is_closed:
             subscription.client_closed()
@@ -223,13 +226,24 @@ class Subscriptions(CancelNotices):
         """Reserve no jobs until `subscribe` is called again, because a consumer was interrupted.
 
         The jobs that the program has not received are released, also if they have left `ready`.
+
+        A timeout around a wait also interrupts the consumer. If it is shorter than a round trip,
+        each new subscription would end before its first job. A program that has continued after an
+        interruption therefore has time to continue again.
         """
+        if subscription.was_resumed:
+            subscription.suspend_s = now_s + _POLL_PAUSE_S
+        else:
+            self._suspend_now(subscription, now_s)
+        ready = {held.key for held in subscription.ready.copy()}
+        for key, held in list(self.reservations.items()):
+            if held.subscription is subscription and not held.is_delivered and key not in ready:
+                self.release_if_held(held, now_s)
+
+    def _suspend_now(self, subscription: Subscription, now_s: float) -> None:
         self._stop_subscription(subscription, now_s)
         subscription.id = subscription.received = 0
         subscription.is_suspended = subscription.error is None and not subscription.is_closed
-        for held in list(self.reservations.values()):
-            if held.subscription is subscription and not held.is_delivered:
-                self.release_if_held(held, now_s)
         subscription.on_arrival()  # a consumer that is still waiting subscribes again
 
     def _stop_subscription(self, subscription: Subscription, now_s: float) -> None:
