@@ -229,6 +229,11 @@ class ThreadDriver(Driver):
         self._check_process()
         super()._submit(call, done)
 
+    def _release_if_held(self, reservation: Reservation) -> None:
+        # In a forked process, the job is the parent's, and a vanished thread can hold the lock.
+        if os.getpid() == self._pid:
+            super()._release_if_held(reservation)
+
     def _new_subscription(self, tubes: list[str], prefetch: int, concurrency: int) -> Subscription:
         self._check_process()
         return Subscription(tubes, prefetch, self._wake_consumers, concurrency)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 
 import pytest
@@ -43,6 +45,32 @@ def test_forked_process_cannot_use_the_client(cluster):
         assert queue.peek(held.id).state == "reserved"
         held.delete()
         assert next(jobs).text == "b"
+
+
+def test_forked_process_leaves_a_block_although_the_client_was_busy(cluster):
+    is_locked, has_forked = threading.Event(), threading.Event()
+
+    def hold_lock():
+        with queue._lock:
+            is_locked.set()
+            has_forked.wait()
+
+    with Client(url(cluster)) as queue:
+        queue.put("busy", "a")
+        job = queue.reserve("busy")
+        threading.Thread(target=hold_lock).start()
+        is_locked.wait()
+        if (child := os.fork()) == 0:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(5)
+            try:
+                with job:
+                    sys.exit()
+            finally:
+                os._exit(0)
+        has_forked.set()
+        assert os.waitpid(child, 0)[1] == 0
+        job.delete()
 
 
 def test_forked_process_gets_its_own_shared_client(cluster):
