@@ -251,7 +251,7 @@ class ThreadDriver(Driver):
             if subscription.is_suspended:
                 self._invoke(self._resume, subscription)
             while (reservation := subscription.pop()) is not None:
-                if self._deliver(self._mailbox, subscription, reservation):
+                if self._hand_over(self._mailbox, subscription, reservation):
                     self._taken_s = self._now_s
                     return job_type(self, reservation)
         except BaseException:  # the caller was interrupted
@@ -261,7 +261,7 @@ class ThreadDriver(Driver):
             raise subscription.error
         return None
 
-    def _deliver(self, mailbox: Mailbox, subscription: Subscription, taken: Reservation) -> bool:
+    def _hand_over(self, mailbox: Mailbox, subscription: Subscription, taken: Reservation) -> bool:
         """Wait for the I/O thread only if it must send a request before the job starts."""
         may_be_peak = not self.core.batches_deletes if mailbox.steps else subscription.is_at_peak
         has_timer = taken.job.time_limit_ms or taken.job.ttl_left_ms is not None
