@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -109,8 +110,26 @@ def test_background_process_of_a_finished_function_keeps_running(queue, workers)
     os.kill(pid, signal.SIGKILL)
 
 
-def test_guard_does_not_stop_itself_as_a_child_of_the_worker():
-    """The pipe of a dying worker closes while the guard is still its child."""
+WAITING = """
+import os
+
+def work(job):
+    try:
+        while True:
+            os.wait()
+    except ChildProcessError:
+        pass
+"""
+
+
+def test_function_can_wait_for_all_its_children(queue, workers):
+    (workers.directory / "waiting.py").write_text(WAITING)
+    workers.start("waiting:work", "--grace", "0")
+    queue.wait(queue.put(workers.tube, "x"), 20)
+
+
+def test_guard_does_not_stop_itself():
+    """The guard can have inherited a marker that it kills."""
     marker = f"test-{os.getpid()}"
     script = f'echo "$RAFTD_RUN 0" | {sys.executable} -I -S {process_trees.__file__}; sleep 60'
     worker = subprocess.Popen(["/bin/sh", "-c", script], env={"RAFTD_RUN": marker}, process_group=0)
@@ -121,11 +140,22 @@ def test_guard_does_not_stop_itself_as_a_child_of_the_worker():
             os.killpg(worker.pid, signal.SIGKILL)
 
 
+def find_guard(worker):
+    """Return the process that runs the guard's script, and reads from a pipe of `worker`."""
+    files = set(map(os.readlink, Path(f"/proc/{worker}/fd").iterdir()))
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            is_guard = process_trees.__file__.encode() in (process / "cmdline").read_bytes()
+            if is_guard and os.readlink(process / "fd/0") in files:
+                return int(process.name)
+    pytest.fail("the worker has no guard")
+
+
 def test_killed_guard_is_replaced(queue, workers):
     process = workers.start("--exec", "sh")
     queue.wait(queue.put(workers.tube, "true"), 20)
     (child,) = list_children(process.pid)
-    (guard,) = list_children(child)
+    guard = find_guard(child)
     os.kill(guard, signal.SIGKILL)
     wait_for_exit([guard])
     queue.put(workers.tube, "echo $$ >pid; echo begun >>notes; exec sleep 60")

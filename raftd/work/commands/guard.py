@@ -21,6 +21,7 @@ class Guard:
     """The running commands, and a process that kills them when its pipe from the worker closes.
 
     That process has its own session, so that it survives a signal to the worker's process group.
+    It forks, so that it is not a child of the worker: a function can wait for all its children.
     """
 
     def __init__(self) -> None:
@@ -73,6 +74,7 @@ class Guard:
             stdout=subprocess.DEVNULL,
             start_new_session=True,
         )
+        self._process.wait()
         for other in self._trees:
             self._send(f"{other.marker} {other.leader}\n")
 

@@ -75,7 +75,7 @@ def _find_members(trees: Collection[ProcessTree]) -> dict[int, int]:
     groups: dict[int, int] = {}
     while pending:
         tree, pid, group, start = pending.pop()
-        if pid not in groups and pid != os.getpid():  # the guard is a child of the dying worker
+        if pid not in groups and pid != os.getpid():  # the guard can have inherited a marker
             groups[pid] = group
             tree.members.add((pid, start))
             pending += [(tree, *child) for child in children[pid]]
@@ -112,6 +112,8 @@ def _guard() -> None:
     """Read "MARKER LEADER" for a running command, and "MARKER" at its end. Kill the rest at EOF."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
+    if os.fork():
+        os._exit(0)
     trees: dict[str, ProcessTree] = {}
     for line in sys.stdin:
         marker, *leader = line.split()
