@@ -36,6 +36,6 @@ def start_own_task(
     loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]
 ) -> asyncio.Task[T]:
     """Start a task that is not in `asyncio.all_tasks()`, so that no function can cancel it."""
-    task = loop.create_task(coroutine)
+    task = asyncio.Task(coroutine, loop=loop)  # a function can replace the loop's task factory
     asyncio._unregister_task(task)
     return task
