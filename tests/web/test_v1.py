@@ -726,10 +726,10 @@ def test_job_reserved_after_timeout_of_request_is_released():
 
 def test_draining_node_and_full_disk_reject_puts():
     _cluster, listener = create_listener()
-    listener.node.gateway.is_disk_space_low = True
+    listener.node.machine.is_disk_space_low = True
     assert listener.problem("POST", PUT, {"body": "x"}) == (503, "overloaded")
     assert listener.request("POST", PUT, {"body": "x"})[1]["aliases"] == ["/v1/problems#no-room"]
-    listener.node.gateway.is_disk_space_low = False
+    listener.node.machine.is_disk_space_low = False
     listener.context.draining = True
     assert listener.problem("POST", PUT, {"body": "x"}) == (503, "draining")
 
@@ -739,7 +739,7 @@ def test_repeated_put_succeeds_on_node_that_rejects_new_jobs():
     headers = {**JSON, "Idempotency-Key": "k"}
     assert listener.request("POST", PUT, {"body": "x"}, headers) == (201, {"ids": [1]})
     for reason in ("space", "draining"):
-        listener.node.gateway.is_disk_space_low = reason == "space"
+        listener.node.machine.is_disk_space_low = reason == "space"
         listener.context.draining = reason == "draining"
         assert listener.request("POST", PUT, {"body": "x"}, headers) == (201, {"ids": [1]})
         assert listener.problem("POST", PUT, {"body": "y"}, headers) == (422, "key-reused")
@@ -763,7 +763,7 @@ def test_size_of_reserve_reply_is_limited():
 def test_reads_append_no_log_entries():
     cluster, listener = create_listener()
     listener.request("PUT", "/v1/tubes/t")
-    cluster.run(200)
+    assert cluster.run(2_000, lambda: listener.node.machine.space.disk_limit_bytes > 0)
     before = listener.node.machine.applied_index
     for path in (
         "/v1/tubes",

@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.capacity.allowances import MIN_SHARE, OUTCOMES_DIVISOR, SUFFICIENT_PERCENT, share_of
+from raftd.jobs.capacity.allowances import (
+    MIN_SHARE,
+    OUTCOMES_DIVISOR,
+    SUFFICIENT_PERCENT,
+    Space,
+    share_of,
+)
 from raftd.jobs.capacity.budgets import weigh
 from raftd.jobs.state import Queue
 from raftd.schema.commands import DiskLimit, DiskSpace, LowMemory, MemoryLimit
@@ -43,6 +49,11 @@ def restart_allowances(queue: Queue) -> None:
         _restart_memory_allowance(queue)
 
 
+def forget_limits(queue: Queue) -> None:
+    """Remove the limits and restrictions, when the state is prepared for another cluster."""
+    queue.is_disk_space_low, queue.low_memory, queue.space = False, LowMemory(False), Space()
+
+
 def size_outcomes(queue: Queue) -> None:
     space = queue.space
     limit_bytes = min(space.limit_bytes, space.disk_limit_bytes or space.limit_bytes)
@@ -70,7 +81,16 @@ def restrict_growth(queue: Queue, limit_bytes: int) -> LowMemory:
     return LowMemory(True, max_tubes, queue.clients.errors.size_bytes + allowance_bytes)
 
 
-def update(queue: Queue) -> None:
+def update(queue: Queue, work_share: int) -> None:
+    """Start or end the restrictions after an entry. Started work has `work_share` sixteenths."""
+    space, usage = queue.space, queue.usage
+    if usage.has_rejected or queue.low_memory.is_low or 0 < space.limit_bytes <= usage.queue_bytes:
+        _update_memory(queue)
+    if space.is_exhausted:
+        space.is_exhausted = _is_allowance_half_used(queue, share_of(space.limit_bytes, work_share))
+
+
+def _update_memory(queue: Queue) -> None:
     """Restrict growth when the queue reaches the limit, and until it is well below the limit."""
     space, usage = queue.space, queue.usage
     usage.has_rejected = False
@@ -84,7 +104,7 @@ def update(queue: Queue) -> None:
         space.memory_base_bytes = space.limit_bytes
 
 
-def is_allowance_half_used(queue: Queue, memory_bytes: int) -> bool:
+def _is_allowance_half_used(queue: Queue, memory_bytes: int) -> bool:
     """Return whether started work uses half of its `memory_bytes`, or of its allowance on disk."""
     space, usage = queue.space, queue.usage
     return (
