@@ -710,7 +710,8 @@ class AsyncClient(AsyncDriver):
             except RaftdError:
                 if not jobs:
                     raise
-            return [AsyncJob(self, reservation) for reservation in self._find_reservations(jobs)]
+            # In Python 3.12, interrupting a traced comprehension skips the `except` clause.
+            return list(map(partial(AsyncJob, self), self._find_reservations(jobs)))
         except BaseException:
             if batch or jobs:  # the caller was interrupted
                 self._return_jobs(jobs + batch)

@@ -708,7 +708,8 @@ class Client(ThreadDriver):
             except RaftdError:
                 if not jobs:
                     raise
-            return [Job(self, reservation) for reservation in self._find_reservations(jobs)]
+            # In Python 3.12, interrupting a traced comprehension skips the `except` clause.
+            return list(map(partial(Job, self), self._find_reservations(jobs)))
         except BaseException:
             if batch or jobs:  # the caller was interrupted
                 self._return_jobs(jobs + batch)

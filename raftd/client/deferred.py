@@ -763,9 +763,8 @@ class TwistedClient(TwistedDriver):
                 except RaftdError:
                     if not jobs:
                         raise
-                return [
-                    TwistedJob(self, reservation) for reservation in self._find_reservations(jobs)
-                ]
+                # In Python 3.12, interrupting a traced comprehension skips the `except` clause.
+                return list(map(partial(TwistedJob, self), self._find_reservations(jobs)))
             except BaseException:
                 if batch or jobs:  # the caller was interrupted
                     self._return_jobs(jobs + batch)
