@@ -229,6 +229,11 @@ class ThreadDriver(Driver):
         self._check_process()
         super()._submit(call, done)
 
+    def _release_if_held(self, reservation: Reservation) -> None:
+        # In a forked process, the job is the parent's, and a vanished thread can hold the lock.
+        if os.getpid() == self._pid:
+            super()._release_if_held(reservation)
+
     def _new_subscription(self, tubes: list[str], prefetch: int, concurrency: int) -> Subscription:
         self._check_process()
         return Subscription(tubes, prefetch, self._wake_consumers, concurrency)
@@ -246,7 +251,7 @@ class ThreadDriver(Driver):
             if subscription.is_suspended:
                 self._invoke(self._resume, subscription)
             while (reservation := subscription.pop()) is not None:
-                if self._deliver(self._mailbox, subscription, reservation):
+                if self._hand_over(self._mailbox, subscription, reservation):
                     self._taken_s = self._now_s
                     return job_type(self, reservation)
         except BaseException:  # the caller was interrupted
@@ -256,7 +261,7 @@ class ThreadDriver(Driver):
             raise subscription.error
         return None
 
-    def _deliver(self, mailbox: Mailbox, subscription: Subscription, taken: Reservation) -> bool:
+    def _hand_over(self, mailbox: Mailbox, subscription: Subscription, taken: Reservation) -> bool:
         """Wait for the I/O thread only if it must send a request before the job starts."""
         may_be_peak = not self.core.batches_deletes if mailbox.steps else subscription.is_at_peak
         has_timer = taken.job.time_limit_ms or taken.job.ttl_left_ms is not None
