@@ -15,7 +15,7 @@ from raftd.config import load
 from raftd.errors import CommandRefused
 from raftd.limits import LIMITS, MIN_STORED_BODY_BYTES
 from raftd.node.snapshots.disk_space import FREE_DISK_FACTOR
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import BODY_FILES_LEVEL
 from raftd.storage.filesystem import RealFileSystem
 from raftd.wire.client import Status, StatusRequest
 
@@ -81,7 +81,7 @@ class BackupSpace:
         if status is None or not status.is_low_on_disk or not self._has_node:
             return
         state_bytes = status.snapshot_bytes
-        if status.feature_level >= VERSION_0_3_LEVEL:
+        if status.feature_level >= BODY_FILES_LEVEL:
             # The status does not report the size of the body files, so use an estimate.
             jobs_bytes = sum(status.jobs) * 2 * MIN_STORED_BODY_BYTES
             state_bytes = min(state_bytes, jobs_bytes + LIMITS.resident_body_bytes)

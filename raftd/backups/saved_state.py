@@ -19,7 +19,7 @@ from raftd.jobs.model.job import StoredBody
 from raftd.jobs.policies import removal
 from raftd.jobs.tracking.departures import Departure
 from raftd.limits import LIMITS
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import BODY_FILES_LEVEL
 from raftd.storage.bodies import BodyFile, BodyFileWriter, body_path
 from raftd.storage.filesystem import FileSystem
 
@@ -49,7 +49,7 @@ class SavedState(ABC):
     def _write_resident(self, machine: StateMachine) -> None:
         """Move the large bodies to a new file if they have accumulated, as a node does."""
         bodies = machine.bodies
-        if bodies.resident_bytes < LIMITS.resident_body_bytes or machine.level < VERSION_0_3_LEVEL:
+        if bodies.resident_bytes < LIMITS.resident_body_bytes or machine.level < BODY_FILES_LEVEL:
             return
         self._remove_unused()
         writer = BodyFileWriter(self._new_fs, self._new_directory, SystemRandom())

@@ -47,7 +47,7 @@ from raftd.jobs.state import AddressedReply, Queue
 from raftd.jobs.workflows import groups
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL, KEY_EXPIRY_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL, KEY_EXPIRY_LEVEL
 
 #: Step limit for work outside of entries.
 _NO_LIMIT = 1 << 62
@@ -138,7 +138,7 @@ class StateMachine(Queue):
             case c.LowMemory() | c.Evict():
                 old_levels.apply_memory_entry(self, payload)
             case c.Features(level):
-                if self.level < VERSION_0_4_LEVEL <= level:
+                if self.level < ADMISSION_LEVEL <= level:
                     old_levels.start_conversion(self)
                     self.tracking.endings.set_aside()
                 if self.level < KEY_EXPIRY_LEVEL <= level:

@@ -29,7 +29,7 @@ from raftd.jobs.tracking.outcomes import Ending
 from raftd.jobs.workflows import groups, parents_and_replacements
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema import commands as c
-from raftd.schema.levels import DEPARTURES_LEVEL, REPLAYS_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import DEPARTURES_LEVEL, REPLAYS_LEVEL, TRACKING_LEVEL
 from raftd.schema.operations import NewJob, Put
 
 #: Minimum time to run, as in beanstalkd.
@@ -139,7 +139,7 @@ def remove(
                 ended_in, outcome = record.origin, "dead"
             records.job_removed(queue, job)
         queue.side_tables.job_removed(id)
-    if outcome and queue.level >= VERSION_0_3_LEVEL:
+    if outcome and queue.level >= TRACKING_LEVEL:
         ending: Ending = "retained" if is_retained and outcome == "done" else outcome
         tracking.endings.add(id, ended_in, ending, owner)
     if type(job) is Value:

@@ -21,7 +21,7 @@ from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.ready import HardState
-from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL, LARGE_RESULTS_LEVEL
 from raftd.storage.store import Opened, Store
 
 
@@ -117,7 +117,7 @@ class NodeState:
     @property
     def max_result_size(self) -> int:
         """The maximum size of a job's result in bytes."""
-        is_old = self.machine.level < VERSION_0_3_LEVEL
+        is_old = self.machine.level < LARGE_RESULTS_LEVEL
         return max(MAX_OLD_RESULT_BYTES, 0 if is_old else self.max_job_size)
 
     @property

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from raftd.schema import commands as c
 from raftd.schema import operations as o
-from raftd.schema.levels import VERSION_0_3_LEVEL, required_level
+from raftd.schema.levels import OPERATIONS_LEVEL, required_level
 
 
 def to_commands(session: int, operation: o.ConnectionOperation, level: int) -> list[c.Command]:
@@ -23,7 +23,7 @@ def to_commands(session: int, operation: o.ConnectionOperation, level: int) -> l
         job = operation.jobs[0]
         return [c.Put(session, job.pri, job.delay_ms, job.ttr_ms, job.body, operation.tube)]
     # Older commands would drop a newer field.
-    if level < VERSION_0_3_LEVEL and required_level(operation) < VERSION_0_3_LEVEL:
+    if level < OPERATIONS_LEVEL and required_level(operation) < OPERATIONS_LEVEL:
         if type(operation) is o.Reserve:
             return _reserve(session, operation)
         if level < c.Perform.since and (commands := _find_older_commands(session, operation)):

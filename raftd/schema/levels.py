@@ -60,11 +60,43 @@ UNIQUE_LEVEL = 7
 #: Minimum feature level for the default backoff.
 BACKOFF_LEVEL = 7
 
-#: Minimum feature level for the log entries, fields and effects that are new in version 0.3.
-VERSION_0_3_LEVEL = 8
+#: Minimum feature level for body files, and for the default job size of 1 MiB.
+BODY_FILES_LEVEL = 8
 
-#: Minimum feature level for the log entries, fields and effects that are new in version 0.4.
-VERSION_0_4_LEVEL = 9
+#: From this level on, the leader reports low memory for the whole cluster.
+MEMORY_LIMIT_LEVEL = 8
+
+#: Minimum feature level for headers, time limits, failed attempts and the outcomes of jobs.
+TRACKING_LEVEL = 8
+
+#: Minimum feature level for results above 4 KiB.
+LARGE_RESULTS_LEVEL = 8
+
+#: From this level on, a quota counts only the puts that create a job.
+QUOTA_CHARGES_LEVEL = 8
+
+#: Minimum feature level for exchanging the positions of nodes.
+POSITIONS_LEVEL = 8
+
+#: Minimum feature level for runs of puts.
+PUT_RUNS_LEVEL = 8
+
+#: From this level on, a connection can send every operation, and a session keeps its stored replies
+#: after it has lost a right.
+OPERATIONS_LEVEL = 8
+
+#: Minimum feature level for values, and for the owners of results and outcomes.
+KEPT_DATA_LEVEL = 9
+
+#: From this level on, a worker that has lost its right loses its jobs, and learns the reason.
+REVOCATION_LEVEL = 9
+
+#: From this level on, children outlive their parent, dead children remember it, a job gives way to
+#: its replacement, and a job that is put back returns to the front of its group.
+WORKFLOW_ENDINGS_LEVEL = 9
+
+#: Minimum feature level for burying the jobs whose bodies are damaged.
+DAMAGED_BODIES_LEVEL = 9
 
 #: From this level on, the state machine enforces the limits on memory and disk space itself.
 ADMISSION_LEVEL = 9

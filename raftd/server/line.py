@@ -19,7 +19,7 @@ from raftd.node.gateway.ordered_channel import Done, scan_nothing, size_of
 from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_3_LEVEL, required_level
+from raftd.schema.levels import PUT_RUNS_LEVEL, required_level
 from raftd.schema.users import Login
 from raftd.server.auth.read_permissions import (
     PermissionsGetter,
@@ -252,7 +252,7 @@ class LineProtocol(ClientConnection):
 
     def _submit_run(self, put: c.Put) -> bool:
         """Submit `put` and the similar puts behind it as one command, if there are any."""
-        if self.node.machine.level < VERSION_0_3_LEVEL:
+        if self.node.machine.level < PUT_RUNS_LEVEL:
             return False
         more = self._parser.take_similar_puts(put, MAX_PENDING_REQUESTS - self._in_flight - 1)
         if not more:

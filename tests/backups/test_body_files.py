@@ -17,7 +17,7 @@ from raftd.common.reporting import describe_jobs
 from raftd.limits import Limits
 from raftd.raft.messages import Entry, EntryKind
 from raftd.schema import commands as c
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import BODY_FILES_LEVEL
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader
 from raftd.testing.local_cluster import free_ports
@@ -103,7 +103,7 @@ def test_new_cluster_is_created_in_bounded_memory(tmp_path):
 
 
 def test_backup_below_level_8_is_a_plain_snapshot(tmp_path):
-    write_jobs(tmp_path / "1", len(JOBS), VERSION_0_3_LEVEL - 1)
+    write_jobs(tmp_path / "1", len(JOBS), BODY_FILES_LEVEL - 1)
     invoke("backup", tmp_path / "backup", "--directory", tmp_path / "1")
     reader = SnapshotReader(RealFileSystem(), str(tmp_path / "backup"))
     assert reader.meta.body_files == ()

@@ -13,7 +13,7 @@ from urllib.request import urlopen
 import pytest
 
 from raftd.client import Client
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import TRACKING_LEVEL
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import url
 from tests.frameworks.harness import CeleryWorker
@@ -179,7 +179,7 @@ def test_taskiq(cluster, ack_time):
 
 @pytest.mark.parametrize("ack_time", ["when_received", "when_saved"])
 def test_released_node_deletes_jobs_with_reports(tmp_path, tmp_path_factory, monkeypatch, ack_time):
-    source = extract_source(VERSION_0_3_LEVEL, tmp_path_factory.mktemp("released"))
+    source = extract_source(TRACKING_LEVEL, tmp_path_factory.mktemp("released"))
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(map(str, (source, ROOT))))
     (tmp_path / "ran").touch()
     with LocalCluster(tmp_path, 1) as cluster, Client(url(cluster)) as client:

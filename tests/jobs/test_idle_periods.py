@@ -6,7 +6,7 @@ import pytest
 
 from raftd.schema import commands as c
 from raftd.schema import operations as o
-from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, FEATURE_LEVEL, TRACKING_LEVEL
 from raftd.schema.policy import Policy
 from tests.jobs.harness import JOB, Policies
 
@@ -56,7 +56,7 @@ def test_idle_period_begins_with_the_new_cluster(kind):
     check_expires_after_one_period(queue)
 
 
-@pytest.mark.parametrize("level", [VERSION_0_3_LEVEL, VERSION_0_4_LEVEL])
+@pytest.mark.parametrize("level", [TRACKING_LEVEL, ADMISSION_LEVEL])
 @pytest.mark.parametrize("kind", PUTS)
 def test_idle_period_of_an_older_backup_begins_when_the_level_rises(kind, level):
     queue = restore(kind, level)
@@ -90,7 +90,7 @@ def test_idle_period_begins_again_after_each_outage(kind):
 @pytest.mark.parametrize("kind", ["unused tube", "open parent"])
 @pytest.mark.parametrize(
     ("level", "delay_ms", "jobs"),
-    [(FEATURE_LEVEL, 1_000, 0), (FEATURE_LEVEL, 1_001, 1), (VERSION_0_4_LEVEL, DAY_MS, 0)],
+    [(FEATURE_LEVEL, 1_000, 0), (FEATURE_LEVEL, 1_001, 1), (ADMISSION_LEVEL, DAY_MS, 0)],
 )
 def test_delay_of_a_timer_that_counts_as_an_outage(kind, level, delay_ms, jobs):
     queue = start(kind, level)

@@ -17,8 +17,8 @@ from raftd.schema import operations as o
 from raftd.schema import users
 from raftd.schema.levels import (
     ACCESS_LEVEL,
+    ADMISSION_LEVEL,
     POLICIES_LEVEL,
-    VERSION_0_4_LEVEL,
     downgrade,
     required_level,
 )
@@ -105,7 +105,7 @@ class History:
         match pick("time", "time", "disk", "memory", "memory", "tick", "tick", "rare"):
             case "disk":
                 return c.DiskSpace(is_low, pick(2_000, 20_000) * is_low)
-            case "memory" if machine.level >= VERSION_0_4_LEVEL:
+            case "memory" if machine.level >= ADMISSION_LEVEL:
                 size_bytes = machine.usage.queue_bytes + pick(-3_000, 1_000, 5_000, 50_000)
                 # A very low limit evicts kept data.
                 return c.MemoryLimit(pick(*[max(size_bytes, 1)] * 5, 6_000), 1)

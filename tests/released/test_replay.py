@@ -14,7 +14,7 @@ from raftd.jobs.snapshot import format as p
 from raftd.jobs.snapshot.hashes import compute_digest, is_comparable, summarize
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
-from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL, KEPT_DATA_LEVEL
 from tests.paths import ROOT
 from tests.released.histories import History
 from tests.released.replica import Replica
@@ -118,7 +118,7 @@ def test_nodes_agree_after_an_upgrade_whichever_release_applied_an_entry(replica
 
     The histories omit level 9, at which nodes with different keys can admit different puts.
     """
-    levels = [level for level in RELEASED if level <= release and level != VERSION_0_4_LEVEL]
+    levels = [level for level in RELEASED if level <= release and level != KEPT_DATA_LEVEL]
     for seed in SEEDS:
         history, last = History(seed), levels[-1 - seed % len(levels)]
         parts = [history.generate(each, PART_ENTRIES) for each in choose_levels(seed, last)]

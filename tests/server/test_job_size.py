@@ -9,7 +9,7 @@ from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.raft.messages import TransferLeadership
 from raftd.schema.commands import Settings
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import BODY_FILES_LEVEL
 from raftd.server import reply_budget
 from tests.server.harness import Client, Listeners, put
 
@@ -41,7 +41,7 @@ def test_default_does_not_change_while_an_older_node_is_a_member():
     lines = []
     cluster = SimCluster(3, log=lines.append)
     for node in (1, 2, 3):
-        start(cluster, node, level=VERSION_0_3_LEVEL - 1)
+        start(cluster, node, level=BODY_FILES_LEVEL - 1)
     index = cluster[1].machine.settings_index
     for node in (1, 2):
         start(cluster, node, **DEFAULTS)

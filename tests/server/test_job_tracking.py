@@ -11,7 +11,7 @@ from raftd.node.gateway import job_waits
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema import users as g
-from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL, TRACKING_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.search import Search
 from raftd.wire import client as w
@@ -119,13 +119,13 @@ def test_waits_and_searches_reveal_nothing_without_the_right_to_read():
 # -- notices and results ------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("level", [VERSION_0_3_LEVEL - 1, VERSION_0_3_LEVEL])
+@pytest.mark.parametrize("level", [TRACKING_LEVEL - 1, TRACKING_LEVEL])
 def test_only_clients_that_know_stop_notices_receive_them(level):
     listeners = Listeners()
     worker = connect(listeners, level=level)
     worker.submit(put(b"x"), RESERVE)
     connect(listeners, "beta").submit(o.CancelJobs([1]))
-    notices = [(0, r.StopNotice(1, 1, "cancelled"))] * (level == VERSION_0_3_LEVEL)
+    notices = [(0, r.StopNotice(1, 1, "cancelled"))] * (level == TRACKING_LEVEL)
     assert worker.wait(10) == notices
 
 
@@ -160,7 +160,7 @@ def test_a_job_shows_its_attempt_and_its_failures():
 
 def test_a_cluster_below_level_8_rejects_the_new_features():
     listeners = Listeners(has_leader=False)
-    restart(listeners, level=VERSION_0_3_LEVEL - 1)
+    restart(listeners, level=TRACKING_LEVEL - 1)
     client = connect(listeners)
     client.submit(put(b"x"), RESERVE)
     rejected = client.submit(

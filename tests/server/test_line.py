@@ -70,7 +70,7 @@ class LineListenerTests(SynchronousTestCase):
         self.expect(puts[0] * 3, b"OUT_OF_MEMORY\r\n" * 3)
 
     def test_puts_are_separate_commands_until_the_cluster_supports_runs(self) -> None:
-        self.patch(line_listener, "VERSION_0_3_LEVEL", FEATURE_LEVEL + 1)
+        self.patch(line_listener, "PUT_RUNS_LEVEL", FEATURE_LEVEL + 1)
         histogram = self.listeners.cluster[self.node].gateway.batch_commands
         self.expect(b"put 0 0 60 0\r\n\r\n" * 2, b"INSERTED 1\r\nINSERTED 2\r\n")
         self.assertEqual(histogram.sum, 2)

@@ -10,7 +10,7 @@ from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import MAX_DELIVERED_BYTES
 from raftd.schema import commands as c
 from raftd.schema import users as g
-from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL, OPERATIONS_LEVEL
 from tests.server.harness import Listeners, change_access, make_users
 from tests.web.calls import JSON
 from tests.web.harness import PUT, Listener
@@ -70,7 +70,7 @@ def test_requests_have_the_same_effect_at_each_level(level):
     assert request("PUT", "/v1/schedules/s", {"tube": "t", "every_s": 900})[0] == 200
 
     submitted -= {c.Put, c.CloseSession, c.Leave}
-    if level >= VERSION_0_3_LEVEL:
+    if level >= OPERATIONS_LEVEL:
         assert submitted == {c.Perform}
     elif level == c.Perform.since:
         assert submitted == {c.Perform, c.Watch, c.Ignore, c.Reserve}

@@ -29,7 +29,7 @@ from raftd.common.reporting import printable
 from raftd.errors import CommandRefused, LoginFailed, RaftdError
 from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.raft.membership import format_nodes
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import MEMORY_LIMIT_LEVEL
 from raftd.wire.client import (
     Holder,
     Members,
@@ -295,7 +295,7 @@ def render(results: Results, width: int) -> RenderableType:
             "may be lost or run twice (see `raftd docs troubleshooting states`)"
         )
     if any(status.space_is_scarce for status in replies):
-        is_upgraded = all(status.feature_level >= VERSION_0_3_LEVEL for status in replies)
+        is_upgraded = all(status.feature_level >= MEMORY_LIMIT_LEVEL for status in replies)
         warnings.append(
             "new jobs are rejected: too few nodes have free disk space"
             f"{'' if is_upgraded else ' or memory'}. Delete jobs or free up space"

@@ -50,8 +50,8 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.levels import (
     FEATURE_LEVEL,
-    VERSION_0_3_LEVEL,
-    VERSION_0_4_LEVEL,
+    KEPT_DATA_LEVEL,
+    LARGE_RESULTS_LEVEL,
     downgrade,
     required_level,
 )
@@ -618,7 +618,7 @@ class Requests(ABC):
             done(refusal)
 
     def _send_waits(self, now_s: float) -> None:
-        if self._level < VERSION_0_4_LEVEL:
+        if self._level < KEPT_DATA_LEVEL:
             waits, has_waits = self._job_waits, self._level >= w.WaitRequest.since
             for done in waits.remove_values() if has_waits else waits.remove_all():
                 done(Refused(_UPGRADE_NEEDED))
@@ -653,7 +653,7 @@ class Requests(ABC):
 
     def _find_result_error(self, result: bytes) -> TooLarge | None:
         """Return an error if the result of a job is too large for the node."""
-        is_old = self._level < VERSION_0_3_LEVEL
+        is_old = self._level < LARGE_RESULTS_LEVEL
         max_bytes = max(MAX_OLD_RESULT_BYTES, 0 if is_old else self._max_job_bytes)
         if len(result) <= max_bytes:
             return None

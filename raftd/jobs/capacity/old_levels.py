@@ -36,7 +36,7 @@ from raftd.jobs.state import Queue
 from raftd.jobs.workflows import parents_and_replacements
 from raftd.schema import replies as r
 from raftd.schema.commands import Evict, LowMemory
-from raftd.schema.levels import ADMISSION_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, MEMORY_LIMIT_LEVEL, QUOTA_CHARGES_LEVEL
 from raftd.schema.operations import Delete, Put
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, VALUE_DELAY_S
 
@@ -84,7 +84,7 @@ def admit(
             or overflow_and_dead_letters.make_room_in_all(queue, cost.growth)
             or (is_started and cost.may_overfill and allowances.fit_in_tubes(tubes, cost.growth))
         )
-        if payer is not None and (fits or level < VERSION_0_3_LEVEL):
+        if payer is not None and (fits or level < QUOTA_CHARGES_LEVEL):
             quotas.charge(payer, cost.jobs, size_bytes, queue.now_ms)
         if not fits:
             return r.TubeFull()
@@ -177,7 +177,7 @@ def limit_errors(queue: Queue, id: int) -> None:
 
 def records_failures(queue: Queue) -> bool:
     """Return whether a job's history receives its failed attempts."""
-    return queue.level >= VERSION_0_3_LEVEL and not queue.is_memory_low
+    return queue.level >= MEMORY_LIMIT_LEVEL and not queue.is_memory_low
 
 
 # -- the leader's entries below level 9 ---------------------------------------------------------

@@ -22,7 +22,12 @@ from raftd.jobs.workflows import parents_and_replacements
 from raftd.limits import MAX_KICKED_JOBS
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BUDGETS_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import (
+    BUDGETS_LEVEL,
+    KEPT_DATA_LEVEL,
+    REVOCATION_LEVEL,
+    TRACKING_LEVEL,
+)
 from raftd.schema.users import Right
 
 _DELETED, _COMPLETED = JobEventKind.DELETED, Departure.COMPLETED  # avoids slow enum lookups
@@ -41,7 +46,7 @@ def delete(
     """Delete a job. Deleting an unreserved job requires manage permission on its tube."""
     job = permissions.find_reserved_job(queue, session, id, token)
     departure = _COMPLETED
-    is_current, owner, is_retained = queue.level >= VERSION_0_4_LEVEL, "", False
+    is_current, owner, is_retained = queue.level >= KEPT_DATA_LEVEL, "", False
     if isinstance(job, Job):
         if is_current and queue.access.is_enabled:
             owner = queue.access.holders.get(id, "")
@@ -181,7 +186,7 @@ def expire_if_revoked(queue: Queue, session: AnySession, id: int, token: int) ->
     """
     job = queue.jobs.get(id)
     if (
-        queue.level >= VERSION_0_4_LEVEL
+        queue.level >= REVOCATION_LEVEL
         and job is not None
         and job.state is JobState.RESERVED
         and token in (0, job.token)
@@ -192,7 +197,7 @@ def expire_if_revoked(queue: Queue, session: AnySession, id: int, token: int) ->
 
 
 def _set_deadline(queue: Queue, job: Job, deadline_ms: int) -> None:
-    if queue.level >= VERSION_0_3_LEVEL:
+    if queue.level >= TRACKING_LEVEL:
         attempts.get_or_create(queue, job)  # until now, the deadline showed when the attempt began
     before_ms, job.deadline_ms = job.deadline_ms, deadline_ms
     if deadline_ms != before_ms:

@@ -28,7 +28,7 @@ from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BUDGETS_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL, KEPT_DATA_LEVEL
 from raftd.schema.users import Right
 
 _TEMPLATE, _BODY = attrgetter("pri", "delay_ms", "ttr_ms"), attrgetter("body")
@@ -58,7 +58,7 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
         reply = _put_with_notices(queue, session, put, put.notices)
     if key and type(reply) is r.InsertedMany:
         queue.keys.add(key, KeyUse(now_ms, put.fingerprint, reply.first, reply.count))
-        if queue.level < VERSION_0_4_LEVEL:
+        if queue.level < ADMISSION_LEVEL:
             queue.keys.trim(now_ms)
     return reply
 
@@ -91,14 +91,14 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
     count = cost.jobs
     queue.charge_to_batch(count * queue.costs.job)
     if put.unique is not None:
-        if queue.level < VERSION_0_4_LEVEL and (
+        if queue.level < ADMISSION_LEVEL and (
             rejection := old_levels.check_unique_put(
                 queue, admission.find_payer(queue, session), cost
             )
         ):
             return rejection
         existing = unique_keys.find_unique_job(queue, put.tube, put.unique.key)
-        if existing is None and queue.level >= VERSION_0_4_LEVEL and released_clients.is_value(put):
+        if existing is None and queue.level >= KEPT_DATA_LEVEL and released_clients.is_value(put):
             value = released_clients.to_set_value(put, put.unique)
             return values.store_value(queue, session, value, put, cost)
         if put.unique.replaces:

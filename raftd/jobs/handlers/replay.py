@@ -20,7 +20,12 @@ from raftd.jobs.policies import overflow_and_dead_letters, records, unique_keys
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r
-from raftd.schema.levels import DEPARTURES_LEVEL, REPLAYS_LEVEL, UNIQUE_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import (
+    DEPARTURES_LEVEL,
+    KEPT_DATA_LEVEL,
+    REPLAYS_LEVEL,
+    UNIQUE_LEVEL,
+)
 from raftd.schema.operations import Clear, Replay, Selection
 
 
@@ -97,7 +102,7 @@ def clear(queue: Queue, session: AnySession, operation: Clear) -> r.Replayed:
         lambda job: job.tube is tube and job.state is JobState[state.upper()],
         lambda job: type(job_operations.delete(queue, session, job.id)) is r.Deleted,
     )
-    if queue.level < VERSION_0_4_LEVEL or not released_clients.is_cleared_routinely(tube.name):
+    if queue.level < KEPT_DATA_LEVEL or not released_clients.is_cleared_routinely(tube.name):
         _record(queue, session, f"clear-{state}", tube.name, after, reply)
     return reply
 

@@ -16,7 +16,7 @@ from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.commands import SessionRequest
-from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import DAMAGED_BODIES_LEVEL, OPERATIONS_LEVEL
 
 #: Maximum number of unconfirmed replies per session. Every node stores them.
 MAX_UNCONFIRMED_REPLIES = 1_024
@@ -35,7 +35,7 @@ def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) 
     if id <= session.last_id:
         # A refusal means that a request had no effect, so it must not replace a stored reply. Only
         # a reserve is checked again, because its reply contains jobs.
-        keeps_reply = type(operation) is not o.Reserve and queue.level >= VERSION_0_3_LEVEL
+        keeps_reply = type(operation) is not o.Reserve and queue.level >= OPERATIONS_LEVEL
         if refusal is None or (keeps_reply and id in session.replies):
             _repeat_reply(queue, session, id, operation)
         else:
@@ -76,7 +76,7 @@ def _repeat_reply(queue: Queue, session: ClientSession, id: int, operation: o.Op
         send_reply(queue, session, id, reply)
     elif (
         type(operation) is o.Reserve
-        and queue.level >= VERSION_0_4_LEVEL
+        and queue.level >= DAMAGED_BODIES_LEVEL
         and damaged_bodies.are_set_aside(queue, reply)
     ):
         _reserve_again(queue, session, id, operation)

@@ -23,10 +23,10 @@ from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.commands import Tick
 from raftd.schema.levels import (
+    ADMISSION_LEVEL,
+    QUOTA_CHARGES_LEVEL,
     SCHEDULE_UPDATE_LEVEL,
     SCHEDULES_LEVEL,
-    VERSION_0_3_LEVEL,
-    VERSION_0_4_LEVEL,
 )
 
 
@@ -113,7 +113,7 @@ def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) ->
     if type(reply) is r.ScheduleSet:
         queue.schedules.owners.pop(name, None)
         queue.schedules.completed.pop((name, user), None)
-        if plan is not None and queue.level >= VERSION_0_4_LEVEL and queue.access.is_enabled:
+        if plan is not None and queue.level >= ADMISSION_LEVEL and queue.access.is_enabled:
             queue.schedules.owners[name] = user
     if type(reply) is r.ScheduleSet and (exists or plan is not None):
         action = "set-schedule" if plan is not None else "remove-schedule"
@@ -126,7 +126,7 @@ def _admit_plan(
 ) -> Rejection | None:
     """Admit the growth of the table of schedules. A plan that does not grow always passes."""
     growth_bytes = plan_bytes(plan) + (-plan_bytes(existing.plan) if existing else sizes.SCHEDULE)
-    if queue.level < VERSION_0_4_LEVEL:
+    if queue.level < ADMISSION_LEVEL:
         return old_levels.admit_plan(queue, growth_bytes)
     if growth_bytes <= 0:
         return None
@@ -149,13 +149,13 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
         return r.NotFound()
     payer = admission.find_payer(queue, session)
     previous_id = schedule.last_job
-    if queue.level < VERSION_0_4_LEVEL:
+    if queue.level < ADMISSION_LEVEL:
         # The quota comes first, and any other rejection is reported as a full tube.
         size_bytes = len(schedule.plan.job.body)
         if payer is not None and not quotas.has_quota(payer, 1, size_bytes, queue.now_ms):
             return r.OverQuota()
         is_rejected = _put(queue, schedule, None) is not None
-        if payer is not None and not (is_rejected and queue.level >= VERSION_0_3_LEVEL):
+        if payer is not None and not (is_rejected and queue.level >= QUOTA_CHARGES_LEVEL):
             quotas.charge(payer, 1, size_bytes, queue.now_ms)
         if is_rejected:
             return r.TubeFull()
@@ -174,7 +174,7 @@ def _put(queue: Queue, schedule: Schedule, payer: User | None) -> Rejection | No
     plan = schedule.plan
     put = o.Put(plan.tube, [plan.job], headers=plan.headers, time_limit_ms=plan.time_limit_ms)
     cost = request_costs.of_put(queue, put, put.tubes)
-    if queue.level < VERSION_0_4_LEVEL:
+    if queue.level < ADMISSION_LEVEL:
         cost.largest_bytes = 0  # the size is checked only when the schedule is set
     if rejection := admission.admit(queue, payer, cost, is_started=False):
         return rejection

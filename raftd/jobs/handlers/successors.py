@@ -11,7 +11,7 @@ from raftd.jobs.model.session import AnySession
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BUDGETS_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
 
 
 def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r.OperationReply:
@@ -28,7 +28,7 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
     if queue.level < BUDGETS_LEVEL:
         old_levels.add_result(queue, cost, job, step.result)
     cost.remove_job(queue, job)
-    if queue.level >= VERSION_0_4_LEVEL:
+    if queue.level >= ADMISSION_LEVEL:
         is_started = all(put.is_follow_up is not False for put in step.puts)
     else:  # only a step that is no larger than its job passes a limit
         is_started = cost.jobs <= 1 and cost.body_bytes <= len(job.body)

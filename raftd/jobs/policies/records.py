@@ -16,8 +16,8 @@ from raftd.jobs.workflows import groups
 from raftd.schema.levels import (
     BUDGETS_LEVEL,
     DEPARTURES_LEVEL,
-    VERSION_0_3_LEVEL,
-    VERSION_0_4_LEVEL,
+    KEPT_DATA_LEVEL,
+    LARGE_RESULTS_LEVEL,
 )
 from raftd.schema.policy import NO_POLICY, DeadReason
 
@@ -101,11 +101,11 @@ def retain_result(queue: Queue, job: Job, result: bytes, owner: str, parent: int
     failures = failed_attempts(queue, job) - 1  # the last attempt succeeded
     until_ms = now_ms + (job.tube.policy or NO_POLICY).retain_ms
     finished = FinishedJob(job.tube.name, failures, now_ms, until_ms, result, owner, parent)
-    if queue.level >= VERSION_0_4_LEVEL:
+    if queue.level >= KEPT_DATA_LEVEL:
         table.add(job.id, finished, owner if queue.level >= BUDGETS_LEVEL else "")
         return
     table.add(job.id, finished._replace(owner="", parent=0))
-    is_old = queue.level < VERSION_0_3_LEVEL
+    is_old = queue.level < LARGE_RESULTS_LEVEL
     table.trim(finished, MAX_OLD_FINISHED_BYTES if is_old else MAX_FINISHED_BYTES)
 
 

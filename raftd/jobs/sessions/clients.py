@@ -21,7 +21,7 @@ from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
 from raftd.schema import replies as r
 from raftd.schema.commands import Attach, AttachAs
-from raftd.schema.levels import FAILURES_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import FAILURES_LEVEL, TRACKING_LEVEL
 
 
 def attach(
@@ -108,7 +108,7 @@ def end_session(queue: Queue, session: ClientSession) -> None:
     clients.detaching.pop(session.number, None)
     del clients.sessions[session.number]
     del clients.by_token[session.token]
-    if queue.level < VERSION_0_3_LEVEL:
+    if queue.level < TRACKING_LEVEL:
         session.name = ""  # snapshots omit it, and the level can rise before the jobs are requeued
     session.is_closed = True
     permissions.log_out(queue, session)

@@ -16,7 +16,7 @@ from raftd.jobs.state import Queue
 from raftd.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_WAITING_RESERVES
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import ATTEMPTS_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import ATTEMPTS_LEVEL, TRACKING_LEVEL
 
 #: Maximum number of subscriptions per session. A single log entry can scan all of them.
 MAX_SUBSCRIPTIONS = 16
@@ -72,7 +72,7 @@ def subscribe(
     if wait is None:
         return r.TooMany()
     _set_concurrency(queue, wait, subscribe.concurrency)
-    wait.reports_start = subscribe.reports_start and queue.level >= VERSION_0_3_LEVEL
+    wait.reports_start = subscribe.reports_start and queue.level >= TRACKING_LEVEL
     return r.Subscribed()
 
 

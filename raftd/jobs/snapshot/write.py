@@ -23,7 +23,13 @@ from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue
 from raftd.jobs.workflows.tables import Workflows
 from raftd.limits import LIMITS, MAX_KEY_LENGTH, MIN_STORED_BODY_BYTES
-from raftd.schema.levels import BUDGETS_LEVEL, FEATURE_LEVEL, VERSION_0_4_LEVEL, downgrade
+from raftd.schema.levels import (
+    ADMISSION_LEVEL,
+    BUDGETS_LEVEL,
+    FEATURE_LEVEL,
+    KEPT_DATA_LEVEL,
+    downgrade,
+)
 
 _T = TypeVar("_T")
 _ITEM_BYTES = 64  # per-item overhead
@@ -120,7 +126,7 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield from map(p.KeysPiece, _batches(queue.keys.used.items(), max_named_items))
     if queue.is_memory_low:
         yield p.LowMemoryPiece(queue.low_memory)
-    if queue.level >= VERSION_0_4_LEVEL:
+    if queue.level >= ADMISSION_LEVEL:
         yield from _dump_capacity(queue, max_named_items)
     if departures := sorted(row for row in queue.tracking.departures.items() if row[1]):
         yield p.DeparturesPiece(departures)
@@ -204,7 +210,7 @@ def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
 
 def _dump_results(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
     rows: Iterable[tuple[int, Any]] = queue.policies.finished.jobs.items()
-    if queue.level < VERSION_0_4_LEVEL:
+    if queue.level < KEPT_DATA_LEVEL:
         rows = ((id, job[:OLD_FIELDS]) for id, job in rows)
     yield from map(p.FinishedPiece, _sized_batches(rows, lambda row: len(row[1][4]), piece_bytes))
 
@@ -212,7 +218,7 @@ def _dump_results(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
 def _dump_endings(queue: Queue, max_items: int, omit_inherited: bool) -> Iterator[p.Piece]:
     table = queue.tracking.endings
     old: Iterable[tuple[Any, ...]] = table
-    if queue.level >= VERSION_0_4_LEVEL:
+    if queue.level >= KEPT_DATA_LEVEL:
         yield from map(p.OwnedEndingsPiece, _batches(table, max_items))
         old = () if omit_inherited else ((id, *ending) for id, ending in table.inherited.items())
     for outcome, endings in groupby(old, itemgetter(2)):

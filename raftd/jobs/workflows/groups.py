@@ -14,7 +14,7 @@ from raftd.jobs.model.group_data import LARGE_GROUP_JOBS, Group, GroupRules, Mem
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import Queue
-from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.levels import WORKFLOW_ENDINGS_LEVEL
 
 #: The position of a job that returns to the group that it held, or is put back.
 _FRONT = -1
@@ -179,7 +179,7 @@ def join(queue: Queue, job: Job, name: str) -> None:
 def rejoin(queue: Queue, job: Job, name: str) -> None:
     """Add a job that is put back, and is not yet queued, to the front of its group."""
     join(queue, job, name)
-    if queue.level >= VERSION_0_4_LEVEL:
+    if queue.level >= WORKFLOW_ENDINGS_LEVEL:
         member = queue.workflows.members[job.id]
         member.position = _FRONT
         member.group.line.add((_FRONT, job.id))

@@ -17,7 +17,7 @@ from raftd.jobs.model.job import WAITING_MS, Job
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows.tables import Parent
-from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.levels import WORKFLOW_ENDINGS_LEVEL
 from raftd.schema.replies import JobOutcome
 
 
@@ -95,7 +95,9 @@ def count_buried(queue: Queue, job: Job, change: int) -> None:
 def is_superseded(queue: Queue, job: Job) -> bool:
     """Return whether a replacement is waiting for `job`, and runs instead of its next attempt."""
     replacement = queue.jobs.get(queue.workflows.replacements.get(job.id, 0))
-    return queue.level >= VERSION_0_4_LEVEL and replacement is not None and replacement.is_waiting
+    return (
+        queue.level >= WORKFLOW_ENDINGS_LEVEL and replacement is not None and replacement.is_waiting
+    )
 
 
 def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
@@ -111,7 +113,7 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     if parent_id is None:
         return
     workflows.parent_ids.discard(job.id)
-    if outcome == "dead" and queue.level >= VERSION_0_4_LEVEL:
+    if outcome == "dead" and queue.level >= WORKFLOW_ENDINGS_LEVEL:
         workflows.former_parent_ids[job.id] = parent_id
     parent = workflows.parents.get(parent_id)
     if parent is not None:

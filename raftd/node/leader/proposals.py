@@ -34,8 +34,7 @@ from raftd.schema.levels import (
     ADMISSION_LEVEL,
     BUDGETS_LEVEL,
     FEATURE_LEVEL,
-    VERSION_0_3_LEVEL,
-    VERSION_0_4_LEVEL,
+    MEMORY_LIMIT_LEVEL,
     downgrade,
 )
 
@@ -169,7 +168,7 @@ class LeaderProposals:
 
     def _check_limits(self, machine: StateMachine) -> None:
         """Propose the next change that the limits require, once the last one is applied."""
-        if machine.level < VERSION_0_3_LEVEL or machine.applied_index < self._limit_index:
+        if machine.level < MEMORY_LIMIT_LEVEL or machine.applied_index < self._limit_index:
             return
         change = self._find_memory_change(machine) or self._find_disk_change(machine)
         if change is not None and try_propose(self._raft, encode_payload(change)):
@@ -198,7 +197,7 @@ class LeaderProposals:
         self._proposed.discard(current)
         has_space = not self._raft.is_low_on_memory and self._raft.leadership.has_space
         is_low = is_low if has_space is None else not has_space
-        if not is_low or machine.level < VERSION_0_4_LEVEL:
+        if not is_low or machine.level < ADMISSION_LEVEL:
             allowance_bytes = 0
         elif not allowance_bytes:
             allowance_bytes = self._disk_allowance_bytes

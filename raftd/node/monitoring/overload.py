@@ -17,7 +17,7 @@ from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
 from raftd.node.peers.rollback_detection import Positions
 from raftd.node.state import NodeState
 from raftd.raft.membership import format_nodes
-from raftd.schema.levels import ADMISSION_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, MEMORY_LIMIT_LEVEL
 from raftd.schema.operations import RunSchedule
 from raftd.schema.replies import OutOfMemory, TubeFull
 from raftd.wire.client import NoSpace, Resource
@@ -91,7 +91,7 @@ class OverloadMonitor:
     def _lack_disk(self) -> Shortage:
         nodes = self._positions.find_low_disks()
         problem = "too few nodes have free disk space"
-        if self._node.machine.level < VERSION_0_3_LEVEL:
+        if self._node.machine.level < MEMORY_LIMIT_LEVEL:
             problem += " or memory"
         elif nodes:
             problem += f": it is low on node{'s' * (len(nodes) > 1)} {format_nodes(nodes)}"
@@ -131,7 +131,7 @@ class OverloadMonitor:
             self._on_note(Note(text, is_low))
         buffer_bytes = node.config.limits.resident_body_bytes + node.max_job_size
         has_unwritten_bodies = machine.bodies.resident_bytes > buffer_bytes
-        is_old = machine.level < VERSION_0_3_LEVEL
+        is_old = machine.level < MEMORY_LIMIT_LEVEL
         self._rejects_alone = is_low and (is_old or has_unwritten_bodies)
         # The leader reacts to this as to low disk space. Older leaders do not know this node's
         # limit, and no leader knows about the bodies that this node has no room to write.

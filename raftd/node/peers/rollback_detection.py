@@ -21,7 +21,7 @@ from raftd.node.state import NodeState
 from raftd.raft.messages import Position
 from raftd.raft.quorum import majority_value
 from raftd.schema.commands import MemoryLimit
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import POSITIONS_LEVEL
 from raftd.wire.peer import Hello, Refusal, RefusalCode
 
 
@@ -128,7 +128,7 @@ class Positions:
             if now_ms >= self._report_at_ms:
                 self._report_at_ms = now_ms + limits.position_report_ms
                 self._report()
-        elif node.machine.level >= VERSION_0_3_LEVEL and not node.store.identity.reports_position:
+        elif node.machine.level >= POSITIONS_LEVEL and not node.store.identity.reports_position:
             # After the first report, peers expect the complete hello from all later processes.
             node.store.update_identity(self._start_reporting, reports_position=True)
         if now_ms >= self._store_at_ms:
@@ -144,7 +144,7 @@ class Positions:
         limits = node.config.max_memory_bytes, node.disk_limit_bytes, raft.is_low_on_disk
         position = Position(self._started_us, raft.incarnation, index, *limits)
         for peer in raft.peers:
-            if self._levels.find(peer) >= VERSION_0_3_LEVEL:
+            if self._levels.find(peer) >= POSITIONS_LEVEL:
                 self._transport.send(peer, position)
 
     def store(self) -> None:

@@ -34,7 +34,7 @@ from raftd.node.snapshots.idle import IdleCheck
 from raftd.node.state import NodeState
 from raftd.raft.messages import Entry, InstallSnapshot, Snapshot, total_bytes
 from raftd.raft.ready import ChunkFetch, EntriesFetch
-from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.levels import DAMAGED_BODIES_LEVEL
 from raftd.storage.bodies import BodyFile
 from raftd.storage.snapshots import Meta
 
@@ -531,7 +531,7 @@ class Compaction:
         else:
             on_read = partial(self._run_guarded, self._chunk_read, fetch)
             # An older follower would request a damaged body file again and again.
-            includes_damaged = peer_level >= VERSION_0_4_LEVEL
+            includes_damaged = peer_level >= DAMAGED_BODIES_LEVEL
             self._snapshots.fetch(fetch.snapshot, fetch.offset, on_read, includes_damaged)
 
     def _fetch_failed(self, fetch: EntriesFetch, damage: str) -> None:

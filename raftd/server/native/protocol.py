@@ -35,7 +35,7 @@ from raftd.schema.levels import (
     ACCESS_LEVEL,
     CLIENTS_LEVEL,
     FEATURE_LEVEL,
-    VERSION_0_4_LEVEL,
+    REVOCATION_LEVEL,
     downgrade,
     required_level,
 )
@@ -487,7 +487,7 @@ class ClientProtocol(HelloProtocol):
         """Log a refused operation. Return the reply, which newer clients receive with a reason."""
         operation = self._operations.pop(id, None)
         self.refused("an operation" if operation is None else describe(operation))
-        if self._level < VERSION_0_4_LEVEL:
+        if self._level < REVOCATION_LEVEL:
             return r.NotAuthorized()
         return _refusal(explain_commands(self.permissions(), [operation]))
 

@@ -22,7 +22,7 @@ from raftd.limits import MAX_JOBS_PER_PUT, MAX_POLICIES, MAX_REPLAY_JOBS
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import POLICIES_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, POLICIES_LEVEL
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
 from tests.jobs.harness import Measured, Policies, put
 
@@ -877,7 +877,7 @@ def test_making_room_can_remove_the_replayed_job_at_an_older_level():
     )
     first, second = queue.put(), queue.put()
     assert (queue.where(first)[0], queue.where(second)[0]) == ("dead", "mail")
-    queue.machine.level = VERSION_0_4_LEVEL
+    queue.machine.level = ADMISSION_LEVEL
     assert replayed(queue, up_to=first) == (0, 1)
     assert first not in queue.machine.jobs
     assert queue.where(second)[0] == "dead"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.schema import operations as o
-from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL
 from raftd.schema.policy import Policy
 from tests.jobs.tracking.harness import Tracked
 
@@ -40,5 +40,5 @@ def test_a_replay_skips_the_jobs_that_do_not_fit(overflow, limit):
 
 def test_a_replay_evicts_jobs_at_an_older_level():
     queue = with_dead_letters("drop_oldest", max_jobs=5)
-    queue.machine.level = VERSION_0_4_LEVEL
+    queue.machine.level = ADMISSION_LEVEL
     assert (queue.request(REPLAY).done, len(queue.machine.jobs)) == (20, 5)

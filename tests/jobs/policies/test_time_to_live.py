@@ -6,7 +6,7 @@ import pytest
 
 from raftd.schema import commands as c
 from raftd.schema import operations as o
-from raftd.schema.levels import VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL
 from raftd.schema.policy import Policy
 from tests.jobs.tracking.harness import TTR_MS, Tracked
 
@@ -64,7 +64,7 @@ def test_a_delivery_states_the_rest_of_the_time_to_live():
 
 def test_an_older_level_discards_a_job_that_fails_after_its_time_to_live():
     queue = Tracked(mail=POLICY)
-    queue.machine.level = VERSION_0_4_LEVEL
+    queue.machine.level = ADMISSION_LEVEL
     queue.add()
     assert queue.reserve().ttl_left_ms is None
     queue.later(TTL_MS)

@@ -13,7 +13,7 @@ from raftd.jobs.capacity import framework_results
 from raftd.jobs.tracking.departures import Departure
 from raftd.schema import commands as c
 from raftd.schema import operations as o
-from raftd.schema.levels import DEPARTURES_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, DEPARTURES_LEVEL
 from raftd.schema.policy import Policy
 from raftd.schema.tube_purposes import VALUE_DELAY_S
 from tests.jobs.harness import Queue, put
@@ -97,7 +97,7 @@ def test_loading_a_value_from_a_snapshot_is_no_departure():
 
 def test_counting_starts_with_the_feature_level():
     """Older snapshots have no counts, so a node that restarted would differ from the others."""
-    queue = Queue(VERSION_0_4_LEVEL)
+    queue = Queue(ADMISSION_LEVEL)
     queue.do(put(), put(), c.Delete(1, 1))
     queue.entry(c.Features(DEPARTURES_LEVEL))
     queue.do(c.Delete(1, 2))

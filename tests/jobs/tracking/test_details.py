@@ -16,7 +16,7 @@ from raftd.limits import (
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import TRACKING_LEVEL
 from raftd.schema.policy import Policy
 from tests.jobs.tracking.harness import CHANGED, HEADERS, TTR_MS, Tracked
 
@@ -157,7 +157,7 @@ def lose_worker_with_many_jobs(queue):
     assert queue.machine.closing
 
 
-@pytest.mark.parametrize("level", [VERSION_0_3_LEVEL - 1, VERSION_0_3_LEVEL])
+@pytest.mark.parametrize("level", [TRACKING_LEVEL - 1, TRACKING_LEVEL])
 def test_a_snapshot_does_not_change_the_worker_in_later_failures(level):
     queues = Tracked(), Tracked()
     for queue in queues:
@@ -165,14 +165,14 @@ def test_a_snapshot_does_not_change_the_worker_in_later_failures(level):
         lose_worker_with_many_jobs(queue)
     queues[0].restarted()
     for queue in queues:
-        queue.entry(c.Features(VERSION_0_3_LEVEL))
+        queue.entry(c.Features(TRACKING_LEVEL))
         queue.settle()
     assert queues[0].failures(1_000) == queues[1].failures(1_000) != []
 
 
 def test_nothing_is_tracked_below_level_8():
     queue = Tracked()
-    queue.machine.level = VERSION_0_3_LEVEL - 1
+    queue.machine.level = TRACKING_LEVEL - 1
     queue.do(c.Attach(11, b"worker", "alpha"))  # discards the session's state of higher levels
     queue.request(o.Delete([(queue.add("reserved"), 0)]))
     queue.request(o.Bury([(queue.add("reserved"), 0)], None, "failed", "line 1"))

@@ -19,7 +19,7 @@ from raftd.jobs.workflows.groups import find_next
 from raftd.lab.sim.model import budgets, dependencies, groups, policies
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.model.sessions import unfinished
-from raftd.schema.levels import BUDGETS_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
 
 _STATES = ("ready", "delayed", "reserved", "buried")
 _JOB_COUNTERS = ("reserves", "timeouts", "releases", "buries", "kicks")
@@ -157,7 +157,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         "memory is low": machine.is_memory_low,
         "space": list(msgspec.structs.astuple(machine.space)),
         # Below this level, the usage has no effect and is not restored from a snapshot.
-        "usage": machine.level >= VERSION_0_4_LEVEL
+        "usage": machine.level >= ADMISSION_LEVEL
         and list(msgspec.structs.astuple(machine.usage)[:3]),
         "evicted": list(machine.kept.evicted.values()),
         "values": {
@@ -348,7 +348,7 @@ def describe_model(model: Model) -> list[Description]:
         "disk space is low, level": [model.is_disk_space_low, model.level],
         "memory is low": model.is_memory_low,
         "space": list(model.space.values()),
-        "usage": model.level >= VERSION_0_4_LEVEL and model.usage,
+        "usage": model.level >= ADMISSION_LEVEL and model.usage,
         "evicted": model.evicted,
         "values": {id: job["value"] for id, job in model.jobs.items() if "value" in job},
         "kept data": model.level >= BUDGETS_LEVEL and budgets.sum_holdings(model),

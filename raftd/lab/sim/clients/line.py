@@ -27,7 +27,7 @@ from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import OPERATIONS_LEVEL, WORKFLOW_ENDINGS_LEVEL
 
 _DELAYS_MS = (1, 200, 1_000, 3_000)
 _TTRS_MS = (1, 1_500, 4_000, 60_000)
@@ -285,7 +285,9 @@ class SimClient:
                 has_details = has_level and variant % 3 == 0
                 if has_level and variant % 2:
                     assert self._connection is not None
-                    has_parent = self._connection.process.node.machine.level >= VERSION_0_4_LEVEL
+                    has_parent = (
+                        self._connection.process.node.machine.level >= WORKFLOW_ENDINGS_LEVEL
+                    )
                     put = replace(put, group="a", parent=max(0, put.id - 1) if has_parent else 0)
                 return (
                     replace(put, headers=(("a", "b"),), time_limit_ms=700) if has_details else put
@@ -552,7 +554,7 @@ class _Connection:
     @property
     def has_level(self) -> bool:
         """Whether the feature level supports all commands and operations."""
-        return self.process.node.machine.level >= VERSION_0_3_LEVEL
+        return self.process.node.machine.level >= OPERATIONS_LEVEL
 
     def send_request(self, request: Callable[[OrderedChannel], object]) -> None:
         """Deliver a request to the process."""

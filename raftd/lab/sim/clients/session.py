@@ -32,7 +32,12 @@ from raftd.node.gateway.session_channel import SessionChannel
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_3_LEVEL, downgrade, required_level
+from raftd.schema.levels import (
+    OPERATIONS_LEVEL,
+    TRACKING_LEVEL,
+    downgrade,
+    required_level,
+)
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.search import Search
 from raftd.schema.users import Login
@@ -266,7 +271,7 @@ class SimSession:
                 )
             case "schedule":
                 self._change_schedule(tube, x, y, z)
-            case "defaults" if self._level >= VERSION_0_3_LEVEL:
+            case "defaults" if self._level >= OPERATIONS_LEVEL:
                 self._schedule_with_defaults(tube, y, z)
             case "break":
                 self.break_connection()
@@ -325,7 +330,7 @@ class SimSession:
 
     def _choose_details(self, x: int, y: int) -> dict[str, Any]:
         """Return the headers and the time limit for a put, if the cluster supports them."""
-        if self._level < VERSION_0_3_LEVEL:
+        if self._level < TRACKING_LEVEL:
             return {}
         return {"headers": _HEADERS[x // 8 % 4], "time_limit_ms": _TIME_LIMITS_MS[y // 8 % 5]}
 

@@ -14,7 +14,7 @@ from raftd.lab.sim.model import users as access
 from raftd.lab.sim.model.users import NOT_FOUND, Key, Refusal
 
 WAITING_MS = 1 << 60
-_VERSION_0_4_LEVEL = 9
+_WORKFLOW_ENDINGS_LEVEL = 9
 _OUTCOMES = ("done", "dead", "cancelled", "expired", "removed")
 
 Model = Any  # avoids a circular import
@@ -50,7 +50,7 @@ def job_created(model: Model, job: Job, parent: int, open_ms: int) -> None:
 
 def job_restored(model: Model, job: Job, id: int) -> None:
     """Return a job that is put back to the front of its group, and to its parent `id`."""
-    if job["group"] and model.level >= _VERSION_0_4_LEVEL:
+    if job["group"] and model.level >= _WORKFLOW_ENDINGS_LEVEL:
         job["position"] = -1
     if id in model.parents and id in model.jobs and is_waiting(model.jobs[id]):
         parent = model.parents[id]
@@ -64,7 +64,7 @@ def check_parent(model: Model, key: Key, id: int) -> Refusal:
     is_gone = id <= model.last_id and id not in model.jobs and id not in model.parents
     is_unknown = id not in model.endings or id in model.inherited
     is_abandoned = is_unknown or model.endings[id][1] in ("expired", "removed")
-    if model.level >= _VERSION_0_4_LEVEL and is_gone and is_abandoned:
+    if model.level >= _WORKFLOW_ENDINGS_LEVEL and is_gone and is_abandoned:
         return None
     refusal = access.require_job(model, key, "put", id) if model.users else None
     can_add = id in model.parents and id in model.jobs and is_waiting(model.jobs[id])
@@ -84,7 +84,7 @@ def is_superseded(model: Model, job: Job) -> bool:
     has_replacement = job["replacement"] in model.jobs and is_waiting(
         model.jobs[job["replacement"]]
     )
-    return has_replacement and model.level >= _VERSION_0_4_LEVEL
+    return has_replacement and model.level >= _WORKFLOW_ENDINGS_LEVEL
 
 
 def job_ended(model: Model, job: Job, outcome: str) -> None:
@@ -92,7 +92,7 @@ def job_ended(model: Model, job: Job, outcome: str) -> None:
         _end_wait(model, model.jobs[job["replacement"]])
     id = job["parent"]
     job |= {"parent": 0, "replacement": 0}
-    if id and outcome == "dead" and model.level >= _VERSION_0_4_LEVEL:
+    if id and outcome == "dead" and model.level >= _WORKFLOW_ENDINGS_LEVEL:
         job["former parent"] = id
     if (parent := model.parents.get(id)) is not None:
         parent["outcomes"].append(outcome)

@@ -25,7 +25,7 @@ from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.schema import commands as c
-from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL, LARGE_RESULTS_LEVEL
 from raftd.schema.operations import Replay
 
 
@@ -230,7 +230,7 @@ def _unique_key_freed_by_any_reservation(original: Any) -> Any:
     "result of a finished job never expires",
     FinishedJobs,
     "find",
-    focus=Focus(SESSION_WORK, {"level": VERSION_0_3_LEVEL}, "retain_ms"),
+    focus=Focus(SESSION_WORK, {"level": LARGE_RESULTS_LEVEL}, "retain_ms"),
 )
 def _result_of_a_finished_job_never_expires(original: Any) -> Any:
     return lambda self, id, now_ms: self.jobs.get(id)

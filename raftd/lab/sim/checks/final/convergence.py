@@ -31,7 +31,7 @@ from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import ReplicationState
 from raftd.raft.quorum import has_majority
-from raftd.schema.levels import CLIENTS_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, CLIENTS_LEVEL, MEMORY_LIMIT_LEVEL
 from raftd.wire.peer import PeerMessage
 
 #: Time allowed for electing a leader: this many election timeouts, plus time to reconnect.
@@ -456,13 +456,13 @@ class ConvergenceCheck:
         options = self._sim.options
         if not options.max_memory_bytes:
             return not machine.is_memory_low
-        if machine.level < VERSION_0_3_LEVEL:
+        if machine.level < MEMORY_LIMIT_LEVEL:
             return machine.is_disk_space_low or used_bytes < leader.node.config.max_memory_bytes
         # The leader may not know the limit of a member that is down.
         min_bytes = min(map(options.find_memory_limit, self._sim.checks.members))
         max_bytes = min(map(options.find_memory_limit, self._alive))
         used_bytes = estimate_shared_bytes(machine)
-        if machine.level >= VERSION_0_4_LEVEL:
+        if machine.level >= ADMISSION_LEVEL:
             if not min_bytes <= machine.space.limit_bytes <= max_bytes:
                 return False
             used_bytes = machine.usage.queue_bytes
