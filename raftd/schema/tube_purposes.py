@@ -41,7 +41,7 @@ def to_unique(key: str, kind: str = "value") -> str:
 
 
 def to_mark_key(set_name: str) -> str:
-    """Return the key of the value that says that a set has been dropped."""
+    """Return the key of the value that marks a set as dropped."""
     return f"dropped {set_name}"
 
 

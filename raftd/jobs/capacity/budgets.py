@@ -1,6 +1,6 @@
 """The budgets of kept data, in memory and on disk (docs/sizing.md: Limits).
 
-Jobs come first. Each pool then receives what the pools before it have left of the limit, within a
+Jobs come first. Each pool then receives the space that the earlier pools leave free, within a
 smallest and a largest share. The smallest shares lie beyond the limit, so that work can finish.
 
 Sets have an allowance too, because dropping one fails its parent or chord. They therefore count
@@ -42,7 +42,7 @@ def weigh(data: Pool | Holding | ResultSet, resource: Resource) -> int:
 
 
 def find_excess(queue: Queue) -> Excess | None:
-    """Return the first pool that exceeds a budget. There are none until the leader sets a limit."""
+    """Return the first pool that exceeds a budget. Budgets apply once the leader sets a limit."""
     kept, space, usage = queue.kept, queue.space, queue.usage
     # Most of the time, all data together is within the smallest of the largest shares.
     if 0 < space.limit_bytes < 4 * (usage.job_bytes + kept.size_bytes) and (

@@ -160,7 +160,7 @@ class Job(Struct, gc=False, order=True):
 
 
 class Keeping(NamedTuple):
-    """How a value is kept.
+    """The terms on which a value is kept.
 
     `owner` is the user who stored it, or None if it was pinned below feature level 10. `set_name`
     is "" unless it is a member of a set. Unless `is_final`, its readers expect a later value.
@@ -182,7 +182,7 @@ class Value(Job, gc=False):
 
     @property
     def keeping(self) -> Keeping:
-        """How the value is kept. The members of a set belong to the owner of the set."""
+        """The terms on which the value is kept. A member belongs to the owner of its set."""
         keeper = self.keeper
         return (
             keeper if isinstance(keeper, Keeping) else Keeping(keeper.owner, keeper.key[1], False)
