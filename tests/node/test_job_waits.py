@@ -57,7 +57,7 @@ def test_a_wait_can_be_cancelled_after_it_has_timed_out_on_a_stopped_node():
 def test_a_wait_for_a_value_needs_the_right_to_read_its_tube():
     queue, tube = Queue(), "results;celery"
     job = o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, b"42")
-    assert find_outcome(queue.machine, (tube, "a"), queue.now, [tube]) == Waited("pending", tube)
+    assert find_outcome(queue.machine, (tube, "a", 0), queue.now, [tube]) == Waited("pending", tube)
     queue.do(c.Perform(1, o.Put(tube, [job], unique=o.Unique("a"))))
-    assert find_outcome(queue.machine, (tube, "a"), queue.now, [tube]).result == b"42"
-    assert find_outcome(queue.machine, (tube, "a"), queue.now, []) == Waited("unknown")
+    assert find_outcome(queue.machine, (tube, "a", 0), queue.now, [tube]).result == b"42"
+    assert find_outcome(queue.machine, (tube, "a", 0), queue.now, []) == Waited("unknown")
