@@ -13,6 +13,7 @@ from raftd.raft.messages import EntryKind, Snapshot, TransferLeadership
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.schema.tube_purposes import VALUE_DELAY_S
 from tests.node.harness import Client, follower, started
 
 
@@ -385,3 +386,33 @@ def test_follower_that_receives_snapshot_counts_as_low_on_disk_space():
     assert cluster[leader].raft.leadership.has_space is False
     cluster.disks[leader].remove_limit()
     assert progress[other].transfer is None
+
+
+def perform(cluster, client, operation):
+    count = len(client.results)
+    client.submit(c.Perform(client.session.number, operation))
+    assert cluster.run(5_000, lambda: len(client.results) > count), cluster.failures
+    return client.results[-1]
+
+
+def test_results_do_not_fill_the_disk():
+    cluster = on_disks_of(2_000 * KILO, 1, max_memory_bytes=1 << 30)
+    client, result = Client(cluster, 1), o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, bytes(20_000))
+    cluster.run(1_000)
+    for number in range(200):
+        put = o.Put("results;celery", [result], unique=o.Unique(f"task {number}"))
+        assert type(perform(cluster, client, put)) is r.InsertedMany
+        assert scarce(cluster) == {False}
+
+
+def test_tracebacks_do_not_fill_the_disk():
+    cluster = on_disks_of(2_000 * KILO, 1, max_memory_bytes=1 << 30)
+    client = Client(cluster, 1)
+    cluster.run(1_000)
+    perform(cluster, client, o.Put("mail", [o.NewJob(0, 0, 60_000, b"order")] * 600))
+    while jobs := perform(cluster, client, o.Reserve(["mail"], 10)).jobs:
+        for job in jobs:
+            failure = o.Fail([(job.id, job.token)], 3_600_000, "refused", traceback="x" * 4_000)
+            perform(cluster, client, failure)
+        assert scarce(cluster) == {False}
+    assert cluster[1].machine.counts.delayed == 600
