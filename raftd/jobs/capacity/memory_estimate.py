@@ -28,9 +28,12 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     other_bytes = len(clients.sessions) * sizes.SESSION + queue.watches * sizes.WATCH
     for gateway in queue.gateways.values():
         other_bytes += len(gateway.sessions) * sizes.CONNECTION
+    has_margins = queue.level >= ADMISSION_LEVEL
     # This runs after each entry, so skip the tables that are empty.
     if queue.activities:
         other_bytes += queue.activities * sizes.ACTIVITY + counts.reserved * sizes.RESERVATION
+        if has_margins:
+            other_bytes += queue.activities * sizes.ACTIVITY_MARGIN
     if large_bytes:
         stored_bytes += (len(bodies.resident) + bodies.stored_jobs) * sizes.LARGE_BODY
     if counts.delayed:
@@ -38,12 +41,11 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         count = values.expiring.count
         stored_bytes += count * (sizes.VALUE - sizes.JOB) + values.key_bytes
         stored_bytes -= values.kept_bytes + len(queue.sets.tubes) * sizes.TUBE
-        other_bytes += (counts.delayed - count) * sizes.TIMER
-    if queue.level >= ADMISSION_LEVEL:
-        other_bytes += (counts.delayed - queue.values.expiring.count) * sizes.DELAYED
-        other_bytes += queue.activities * sizes.ACTIVITY_MARGIN + counts.buried * sizes.BURIED
+        other_bytes += (counts.delayed - count) * (sizes.TIMER + has_margins * sizes.DELAYED)
+    if counts.buried and has_margins:
+        other_bytes += counts.buried * sizes.BURIED
+    if queue.tracking.cancelled and has_margins:
         other_bytes += len(queue.tracking.cancelled) * sizes.CANCELLED
-        other_bytes += min(len(queue.tubes), queue.workflows.group_count) * sizes.TUBE_GROUPS_MARGIN
     side_tables, workflows = queue.side_tables.totals, queue.workflows
     if side_tables.size_bytes:
         other_bytes += side_tables.size_bytes - side_tables.put_bytes - kept.errors.size_bytes
@@ -51,11 +53,10 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         if queue.space.swept_id is None:  # see `upgrade_sweep.py`
             stored_bytes += len(policies.unique) * sizes.UNIQUE_KEY + policies.unique_key_bytes
     if workflows.group_count:
-        stored_bytes += (
-            workflows.group_count * sizes.GROUP
-            + workflows.group_name_bytes
-            + min(len(queue.tubes), workflows.group_count) * sizes.TUBE_GROUPS
-        )
+        tubes = min(len(queue.tubes), workflows.group_count)
+        stored_bytes += workflows.group_count * sizes.GROUP + workflows.group_name_bytes
+        stored_bytes += tubes * sizes.TUBE_GROUPS
+        other_bytes += tubes * sizes.TUBE_GROUPS_MARGIN * has_margins
     if policies.last_version:
         stored_bytes += len(policies.tubes) * sizes.POLICY
     if queue.schedules.by_name:
