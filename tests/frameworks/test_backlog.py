@@ -97,7 +97,7 @@ def test_backlog_drains_with_low_disk_space(tmp_path):
         drain(cluster, expected)
 
 
-def test_unread_results_evict_only_unpinned_values(tmp_path):
+def test_eviction_of_a_final_value_is_reported_and_that_of_a_state_is_not(tmp_path):
     with LocalCluster(tmp_path, 1, max_memory_bytes=MAX_MEMORY_BYTES) as cluster:
         cluster.leader()
         with Client(url(cluster)) as queue:
@@ -111,4 +111,4 @@ def test_unread_results_evict_only_unpinned_values(tmp_path):
                     break
             with pytest.raises(ResultGone):
                 store.wait("finished", 1)
-            assert store.get("running") == b"STARTED"
+            assert store.get("running", raise_if_evicted=True) is None

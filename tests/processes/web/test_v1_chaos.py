@@ -197,7 +197,9 @@ def _wait_until_drained(cluster: ProcessCluster) -> None:
 
     def count_jobs() -> int:
         stats = cluster.read_stats(cluster.leader())
-        return int(stats["current-jobs-ready"]) + int(stats["current-jobs-reserved"])
+        return sum(
+            int(stats[f"current-jobs-{state}"]) for state in ("ready", "reserved", "delayed")
+        )
 
     while backlog := count_jobs():
         wait_for(lambda: count_jobs() < backlog, timeout_s=60, description="a smaller backlog")
