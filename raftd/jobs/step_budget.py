@@ -33,7 +33,8 @@ class Costs(msgspec.Struct, frozen=True):
     """Costs in steps.
 
     `tube` is charged per watched tube, `job` per job in a bulk put, and `paused_tube` for removing
-    a paused tube. `eviction` is an extra charge for each job that a policy moves or drops.
+    a paused tube. `eviction` is an extra charge for each job that a policy moves or drops, and for
+    each attempt that fails by a timer or a closed session.
     """
 
     entry: int

@@ -160,8 +160,8 @@ def bury(
     queue.edit_activity(job).buries += 1
     if error:
         owner, worker = permissions.identity(queue, session), attempts.find_worker(queue, job)
+        failures.record_failure(queue, job, worker, error, traceback)
         failures.store_error(queue, job.id, owner, error)
-        failures.record_failure(queue, job, owner, worker, error, traceback)
     if not removal.remove_if_cancelled(queue, job, JobEventKind.BURIED, session.key):
         placement.make_buried(queue, job, JobEventKind.BURIED, session.key)
     return r.Buried()

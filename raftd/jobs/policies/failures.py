@@ -105,10 +105,12 @@ def end_attempt(
     owner = report.owner
     if not owner and holder is not None:
         owner = holder.owner if holder.is_closed else permissions.identity(queue, holder)
-    if queue.level >= FAILURES_LEVEL or cause not in _BEANSTALKD_CAUSES:
-        store_error(queue, job.id, owner, report.error)
+    if queue.level >= FAILURES_LEVEL and cause not in (Cause.FAILED, Cause.REJECTED):
+        queue.steps += queue.costs.eviction  # no command has paid for storing this failure
     worker = holder.name if holder is not None else ""
-    record_failure(queue, job, owner, worker, report.error, report.traceback)
+    record_failure(queue, job, worker, report.error, report.traceback)
+    has_error = queue.level >= FAILURES_LEVEL or cause not in _BEANSTALKD_CAUSES
+    store_error(queue, job.id, owner, report.error if has_error else "")
     if cause is Cause.REJECTED:
         retries.last_attempt_failed(queue, job, "rejected", failure_event, report.sender)
         return
@@ -145,19 +147,20 @@ def _choose_delay_ms(queue: Queue, job: Job, report: Report, run_ms: int) -> int
 
 
 def store_error(queue: Queue, id: int, owner: str, error: str) -> None:
-    """Replace the job's last error, unless `error` is empty. It counts for the user `owner`."""
+    """Replace the job's last error, unless `error` is empty.
+
+    The error and the job's failed attempts then count for the user `owner`.
+    """
     if error:
         queue.clients.errors[id] = error[:MAX_ERROR_LENGTH]
-        if queue.level >= BUDGETS_LEVEL:
-            queue.count_errors(id, owner)
-        else:
-            old_levels.limit_errors(queue, id)
+    if queue.level >= BUDGETS_LEVEL:
+        queue.count_errors(id, owner)
+    elif error:
+        old_levels.limit_errors(queue, id)
 
 
-def record_failure(
-    queue: Queue, job: Job, owner: str, worker: str, error: str, traceback: str = ""
-) -> None:
-    """Add a failed attempt to the job's history."""
+def record_failure(queue: Queue, job: Job, worker: str, error: str, traceback: str = "") -> None:
+    """Add a failed attempt to the job's history. The caller must then call `store_error`."""
     if queue.level < BUDGETS_LEVEL and not old_levels.records_failures(queue):
         return
     details = queue.tracking.find_details(job.id)
@@ -165,5 +168,3 @@ def record_failure(
     failures = (*details.failures, failure)[-MAX_FAILED_ATTEMPTS:]
     details = replace(details, traceback=traceback[-MAX_TRACEBACK_LENGTH:], failures=failures)
     queue.tracking.details[job.id] = details
-    if queue.level >= BUDGETS_LEVEL:
-        queue.count_errors(job.id, owner)

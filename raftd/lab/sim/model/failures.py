@@ -62,6 +62,8 @@ def interrupt(
         job["has record"] |= is_hidden
         policies.requeue(model, job, 0)
         return
+    if model.level >= LEVEL:
+        model.spend(model.cost["eviction"])
     job["ended by"] = holder.get("closed by", users.identity(model, holder.get("login")))
     tracking.record_failure(model, job, error, "", holder.get("name", ""))
     if is_time_limit or model.level >= LEVEL:
