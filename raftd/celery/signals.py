@@ -87,7 +87,7 @@ def _stop_on_error(handler: Callable[..., None]) -> Callable[..., None]:
     def handle(**options: Any) -> None:
         try:
             handler(**options)
-        except Exception as error:
+        except Exception as error:  # Celery would only log it, and run the task unprotected
             log.critical("%s", describe_mismatch("celery", error), exc_info=True)
             raise WorkerShutdown(1) from error
 

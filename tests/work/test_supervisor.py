@@ -151,7 +151,7 @@ import time
 from tasks import notes, work
 
 if notes():
-    time.sleep(600)
+    time.sleep(600)  # the import hangs
 """
 
 

@@ -5,7 +5,7 @@ activity, policy record and timers of such a job, which halves its size. The tub
 jobs is ordered by the time of expiry.
 
 A set of values (`containers/result_sets.py`) belongs to a *store*: the tube `results;NAME` and the
-tubes `results;NAME;…`. When the set is dropped, another value in the store says so. While that
+tubes `results;NAME;…`. When the set is dropped, the store receives another value. While that
 *mark* exists, new members are discarded.
 """
 

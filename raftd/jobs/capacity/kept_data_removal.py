@@ -29,7 +29,7 @@ _LARGE_SET_DIVISOR = 8
 
 
 def expire_next_value(queue: Queue) -> bool:
-    """Remove the value that has expired first. Return whether there is one."""
+    """Remove the value that has expired first. Return False if no value has expired."""
     first = queue.values.expiring.min()
     if first is None or queue.now_ms < first[0]:
         return False
@@ -116,7 +116,7 @@ def drop_set(queue: Queue, holding: Holding, resource: Resource) -> None:
 
 
 def remove_dropped_member(queue: Queue) -> bool:
-    """Remove a member of a dropped set. Return whether there is one."""
+    """Remove a member of a dropped set. Return False if no such member remains."""
     key = queue.sets.dropped.min()
     if key is None:
         return False

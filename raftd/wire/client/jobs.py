@@ -254,7 +254,7 @@ class ChildResultsRequest(BaseRequest, frozen=True, tag=40):
 
 class ChildResults(BaseMessage, frozen=True, tag=63):
     """Results of children, or None if there is no such parent. Unless `is_done`, repeat the request
-    with this `after`. The results are also None if they were dropped; `error` then says why."""
+    with this `after`. The results are also None if they were dropped, with the cause in `error`."""
 
     since = 8
 

@@ -48,7 +48,7 @@ class Resolver:
 
     def __call__(self, host, port, *arguments, **options):
         if host == NAME:
-            time.sleep(self.delay_s)
+            time.sleep(self.delay_s)  # a slow name server
             assert self.is_answering.wait(30)
         if not (ips := self.ips if host == NAME else [host]):
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")

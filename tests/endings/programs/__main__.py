@@ -10,7 +10,7 @@ if "gevent" in sys.argv:  # like Celery, patch before all other imports
 
     monkey.patch_all()
 
-import encodings.idna  # noqa: F401
+import encodings.idna  # noqa: F401 - loaded once, before the workers are forked
 import gc
 import runpy
 import socket

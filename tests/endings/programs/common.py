@@ -44,7 +44,7 @@ def run(name, requeue):
         asyncio.run(_fail_task_group())
     if name == "hang":
         for _ in range(_HANG_S * 10):  # Dramatiq cannot interrupt a system call
-            time.sleep(0.1)
+            time.sleep(0.1)  # the job hangs
     if name == "requeue":
         requeue()
     return _end(name)

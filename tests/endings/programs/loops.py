@@ -21,7 +21,7 @@ def run_blocking():
             try:
                 with job:
                     job.delete(json=handle(job))
-            except Exception:
+            except Exception:  # the block has reported the job's failure
                 logging.exception("job %d", job.id)
 
 
@@ -35,7 +35,7 @@ def run_asyncio():
             async for job in queue.jobs(TUBE):
                 try:
                     await asyncio.wait_for(process(job), _find_limit_s(job))
-                except Exception:
+                except Exception:  # the block has reported the job's failure
                     logging.exception("job %d", job.id)
 
     asyncio.run(main())
@@ -58,7 +58,7 @@ def run_twisted():
         async for job in queue.jobs(TUBE):
             try:
                 await defer.ensureDeferred(process(job)).addTimeout(_find_limit_s(job), reactor)
-            except Exception:
+            except Exception:  # the block has reported the job's failure
                 logging.exception("job %d", job.id)
 
     async def main(reactor):

@@ -66,7 +66,7 @@ def _check_budgets(machine: StateMachine) -> None:
 
 
 def _fit(sizes_bytes: list[int], job_bytes: int, limit_bytes: int, min_bytes: int) -> bool:
-    """Return whether the keys, the errors and the results fit beside what precedes them."""
+    """Return whether the keys, the errors and the results fit in the space that is left."""
     return all(
         sizes_bytes[index]
         <= max(min_bytes, min(limit_bytes // divisor, limit_bytes - job_bytes - before_bytes))
