@@ -37,6 +37,13 @@ MAX_ADMIN_REQUESTS = 64
 #: Called once with the result of a request.
 OnResult = Callable[[AdminResult], None]
 
+#: Refusals that a reply from a follower could remove.
+_MISSING_REPLIES = (
+    AdminOutcome.NOT_ACTIVE,
+    AdminOutcome.NOT_CAUGHT_UP,
+    AdminOutcome.NO_MAJORITY_LEFT,
+)
+
 _ADMIN_ACTIONS: dict[type, str] = {
     TransferLeadership: "transfer-lead",
     AddMember: "add-member",
@@ -73,7 +80,7 @@ class Administration:
         self._transfer: tuple[int, OnResult, int] | None = None
         #: Membership changes in the log: term, index and callback.
         self._changes: list[tuple[int, int, OnResult]] = []
-        #: Requests deferred until this new leader has committed an entry in its term.
+        #: Requests that this leader is too new to decide.
         self._deferred: list[tuple[AdminRequest, OnResult]] = []
         #: Requests waiting for a leader to be elected, with their deadlines.
         self._without_leader: list[tuple[AdminRequest, OnResult, int]] = []
@@ -112,15 +119,6 @@ class Administration:
             )
 
     def _execute(self, request: AdminRequest, on_result: OnResult) -> None:
-        if (
-            self._raft.is_leader
-            and not self._raft.has_committed_in_term
-            and not isinstance(request, TransferLeadership)
-        ):
-            # A new leader cannot change the membership until it has committed an entry in its term
-            # (R23).
-            self._deferred.append((request, on_result))
-            return
         try:
             match request:
                 case TransferLeadership(node=node):
@@ -149,7 +147,20 @@ class Administration:
                 )
             )
         except AdminRefused as refused:
-            on_result(refused.result)
+            if self._is_premature(refused.result.outcome):
+                self._deferred.append((request, on_result))
+            else:
+                on_result(refused.result)
+
+    def _is_premature(self, refusal: AdminOutcome) -> bool:
+        """Return whether a refusal may be due only to the recent election of this leader.
+
+        A new leader cannot change the membership before its first commit (R23), and cannot tell a
+        stopped node from one whose first reply is still on its way.
+        """
+        return refusal is AdminOutcome.LEADER_NOT_READY or (
+            refusal in _MISSING_REPLIES and self._raft.leadership.is_new
+        )
 
     def _transfer_and_resubmit(self, request: AdminRequest, on_result: OnResult) -> None:
         """Transfer leadership, then submit the request to the new leader.
@@ -184,7 +195,7 @@ class Administration:
             self._poll_forwarded()
 
     def _poll_waiting(self) -> None:
-        """Retry the requests that are waiting for a leader or for its first commit."""
+        """Retry the requests that are waiting for a leader, or that it has deferred."""
         raft = self._raft
         without_leader, self._without_leader = self._without_leader, []
         for request, on_result, until_tick in without_leader:
@@ -198,10 +209,9 @@ class Administration:
                 )
             else:
                 self._without_leader.append((request, on_result, until_tick))
-        if self._deferred and (not raft.is_leader or raft.has_committed_in_term):
-            deferred, self._deferred = self._deferred, []
-            for request, on_result in deferred:
-                self._execute(request, on_result)
+        deferred, self._deferred = self._deferred, []
+        for request, on_result in deferred:
+            self._execute(request, on_result)
 
     def _poll_forwarded(self) -> None:
         """Complete forwarded requests to which the leader has not replied."""

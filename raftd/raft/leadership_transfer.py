@@ -26,6 +26,11 @@ class Leadership:
         self._is_timeout_now_sent = False
         self._start_tick = self._hand_over_tick = raft.tick_count
 
+    @property
+    def is_new(self) -> bool:
+        """Whether the followers have had less than an election timeout to reply to this leader."""
+        return self._raft.tick_count - self._start_tick < self._raft.election_ticks
+
     # -- transfer (R32) -----------------------------------------------------------------------
 
     def transfer(self, target: int) -> None:
@@ -127,7 +132,5 @@ class Leadership:
             unavailable.add(raft.node)
         if has_majority(raft.membership.voter_sets, active - unavailable):
             return True
-        is_known = active >= raft.voters or (
-            raft.tick_count - self._start_tick >= raft.election_ticks
-        )
+        is_known = active >= raft.voters or not self.is_new
         return False if is_known and has_majority(raft.membership.voter_sets, active) else None

@@ -67,3 +67,34 @@ def test_second_transfer_does_not_receive_reply_to_first():
     assert cluster.run(2_000, lambda: len(results) == 2)
     assert results[first].outcome is AdminOutcome.TRANSFER_FAILED
     assert results[second].is_done
+
+
+def start_with_slow_followers():
+    """Return five nodes whose new leader has committed with replies from only two followers."""
+    cluster = started(5)
+    old = cluster.leader
+    new, _, *slow = sorted(set(cluster.config.voters) - {old})
+    cluster.network.count_copies = lambda sender, to, message: 0 if sender in slow else 1
+    cluster[old].administer(TransferLeadership(new), lambda result: None)
+    raft = cluster[new].raft
+    assert cluster.run(1_000, lambda: raft.is_leader and raft.has_committed_in_term)
+    return cluster, cluster[new], old, slow
+
+
+@pytest.mark.parametrize("action", ["remove", "transfer"])
+def test_new_leader_waits_for_the_first_replies_before_it_refuses(action):
+    cluster, leader, old, slow = start_with_slow_followers()
+    results: list[AdminResult] = []
+    request = RemoveMember(old) if action == "remove" else TransferLeadership(slow[0])
+    leader.administer(request, results.append)
+    cluster.network.count_copies = None
+    assert cluster.run(2_000, lambda: results)
+    assert [result.outcome for result in results] == [AdminOutcome.DONE]
+
+
+def test_new_leader_refuses_if_the_replies_never_arrive():
+    cluster, leader, old, _ = start_with_slow_followers()
+    results: list[AdminResult] = []
+    leader.administer(RemoveMember(old), results.append)
+    assert cluster.run(2_000, lambda: results)
+    assert [result.outcome for result in results] == [AdminOutcome.NO_MAJORITY_LEFT]
