@@ -38,18 +38,20 @@ class Excess(NamedTuple):
 
 
 def weigh(data: Pool | Holding | ResultSet, resource: Resource) -> int:
-    return data.size_bytes if resource == "memory" else data.size_bytes + data.large_bytes
+    size_bytes = data.size_bytes + (0 if isinstance(data, ResultSet) else data.tube_bytes)
+    return size_bytes if resource == "memory" else size_bytes + data.large_bytes
 
 
 def find_excess(queue: Queue) -> Excess | None:
     """Return the first pool that exceeds a budget. Budgets apply once the leader sets a limit."""
     kept, space, usage = queue.kept, queue.space, queue.usage
+    kept_bytes = kept.size_bytes + kept.tube_bytes
     # Most of the time, all data together is within the smallest of the largest shares.
-    if 0 < space.limit_bytes < 4 * (usage.job_bytes + kept.size_bytes) and (
+    if 0 < space.limit_bytes < 4 * (usage.job_bytes + kept_bytes) and (
         excess := next(_list_excesses(queue, "memory"), None)
     ):
         return excess
-    disk_bytes = usage.disk_bytes + kept.size_bytes + kept.large_bytes
+    disk_bytes = usage.disk_bytes + kept_bytes + kept.large_bytes
     if space.disk_limit_bytes and (
         queue.is_disk_space_low or space.disk_limit_bytes < 4 * disk_bytes
     ):

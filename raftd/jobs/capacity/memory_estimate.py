@@ -40,7 +40,9 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         values = queue.values
         count = values.expiring.count
         stored_bytes += count * (sizes.VALUE - sizes.JOB) + values.key_bytes
-        stored_bytes -= values.kept_bytes + len(queue.sets.tubes) * sizes.TUBE
+        stored_bytes -= values.kept_bytes
+        if count and queue.level >= BUDGETS_LEVEL:
+            stored_bytes -= len(values.by_tube) * sizes.TUBE
         other_bytes += (counts.delayed - count) * (sizes.TIMER + has_margins * sizes.DELAYED)
     if counts.buried and has_margins:
         other_bytes += counts.buried * sizes.BURIED
@@ -69,7 +71,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     usage.queue_bytes = usage.job_bytes = stored_bytes + other_bytes
     if kept.sets.size_bytes and queue.level >= BUDGETS_LEVEL:
         max_bytes = share_of(queue.space.limit_bytes, COUNTED_SETS_SHARE)
-        usage.queue_bytes += min(kept.sets.size_bytes, max_bytes)
+        usage.queue_bytes += min(kept.sets.size_bytes + kept.sets.tube_bytes, max_bytes)
     elif kept.sets.size_bytes:
         usage.queue_bytes += policies.finished.pinned_bytes
         stored_bytes += policies.finished.pinned_bytes
@@ -80,13 +82,18 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
 
 def estimate_shared_bytes(queue: Queue) -> int:
     """Return the memory that the queue and the kept data use on every node."""
-    return measure(queue, Usage()).job_bytes + queue.kept.size_bytes
+    return measure(queue, Usage()).job_bytes + _estimate_kept_bytes(queue)
 
 
 def estimate_uncounted_bytes(queue: Queue) -> int:
     """Return the memory of the kept data that does not count toward the limit."""
     usage = queue.usage
-    return queue.kept.size_bytes - (usage.queue_bytes - usage.job_bytes)
+    return _estimate_kept_bytes(queue) - (usage.queue_bytes - usage.job_bytes)
+
+
+def _estimate_kept_bytes(queue: Queue) -> int:
+    kept = queue.kept
+    return kept.size_bytes + (kept.tube_bytes if queue.level >= BUDGETS_LEVEL else 0)
 
 
 def estimate_bytes(queue: Queue) -> int:

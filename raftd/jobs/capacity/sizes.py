@@ -31,8 +31,8 @@ RESULT = 570
 PINNED_RESULT = 530
 VALUE = 530
 RESULT_SET = 1_000
-#: A tube that a set pays for, with its rows in `ResultSets.tubes` and `Values.by_tube`.
-SET_TUBE = 1_550
+#: A tube with values, and its rows in their tables. Each owner who uses it pays this.
+VALUE_TUBE = 1_550
 #: The row and the index entry of an error or a traceback.
 ERROR_USE = 160
 OUTCOME = 120

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.capacity.kept_data import Kept
+from raftd.jobs.capacity.kept_data import Kept, count_in_tube
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.containers.text_size import text_bytes
 
@@ -45,9 +45,9 @@ class ResultSets:
         self.by_key: dict[SetKey, ResultSet] = {}
         #: The keys of the dropped sets that still have members.
         self.dropped: SortedPages[SetKey] = SortedPages()
-        #: The number of members by tube and set, except in the tube of the set's store. The sets
-        #: pay for these tubes.
-        self.tubes: dict[str, dict[SetKey, int]] = {}
+        #: The number of members by set and tube, except in the set's store. A set pays for these
+        #: tubes, and its owner for the store.
+        self.tubes: dict[tuple[SetKey, str], int] = {}
 
     def get_or_create(self, key: SetKey, owner: str) -> ResultSet:
         """Return a set, which is created for `owner` if necessary. The caller must add a member."""
@@ -63,9 +63,7 @@ class ResultSets:
         """Add a member. `tube` is that of a value."""
         target.ids.add(id)
         if tube != target.key[0]:
-            counts = self.tubes.setdefault(tube, {})
-            counts[target.key] = counts.get(target.key, 0) + 1
-            size_bytes += sizes.SET_TUBE * (counts[target.key] == 1)
+            size_bytes += count_in_tube(self.tubes, (target.key, tube), 1)
         self._resize(target, size_bytes, large_bytes)
 
     def remove(
@@ -75,13 +73,7 @@ class ResultSets:
         key = source.key
         source.ids.remove(id)
         if tube != key[0]:
-            counts = self.tubes[tube]
-            counts[key] -= 1
-            if not counts[key]:
-                size_bytes += sizes.SET_TUBE
-                del counts[key]
-            if not counts:
-                del self.tubes[tube]
+            size_bytes -= count_in_tube(self.tubes, (key, tube), -1)
         if not source.ids:
             size_bytes += _measure_record(key)
             del self.by_key[key]
@@ -106,6 +98,8 @@ class ResultSets:
             kept.large_bytes += large_bytes
             return
         if size:
+            if key[0]:
+                kept.count_tube(kept.sets, owner, key[0], -1)
             kept.remove(kept.sets, owner, BY_AGE, (changed.newest_id, key), 0)
             kept.remove(kept.sets, owner, BY_DISK, (size + large, key), 0)
             kept.remove(kept.sets, owner, BY_MEMORY, (size, key), size, large)
@@ -115,6 +109,8 @@ class ResultSets:
             kept.add(kept.sets, owner, BY_DISK, (size + large, key), 0)
             changed.newest_id = changed.ids.max() or 0
             kept.add(kept.sets, owner, BY_AGE, (changed.newest_id, key), 0)
+            if key[0]:
+                kept.count_tube(kept.sets, owner, key[0], 1)
 
 
 def _measure_record(key: SetKey) -> int:

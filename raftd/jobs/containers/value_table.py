@@ -45,6 +45,7 @@ class Values:
         self.kept_bytes += size[0]
         if isinstance(keeper, Keeping):
             self._kept.add(self._kept.results, keeper.owner, "value", value.id, *size)
+            self._kept.count_tube(self._kept.results, keeper.owner, value.tube.name, 1)
         else:
             self._sets.add(keeper, value.id, *size, value.tube.name)
 
@@ -60,6 +61,7 @@ class Values:
             return
         self.kept_bytes -= size[0]
         if isinstance(keeper, Keeping):
+            self._kept.count_tube(self._kept.results, keeper.owner, value.tube.name, -1)
             self._kept.remove(self._kept.results, keeper.owner, "value", value.id, *size)
         else:
             self._sets.remove(keeper, value.id, *size, value.tube.name)

@@ -161,6 +161,25 @@ def test_results_do_not_evict_keys():
     assert queue.put(key="invoice") == r.InsertedMany(first, 1, True)
 
 
+@pytest.mark.parametrize("set_name", ["", "chord"], ids=["values", "sets"])
+def test_values_in_many_stores_do_not_stop_producers(set_name):
+    queue = Tenants()
+    for number in range(500):
+        queue.perform(o.SetValue(f"results;{number}", "key", b"", set_name=set_name))
+    queue.restart()
+    assert type(queue.put(session=PRODUCER)) is r.InsertedMany
+    assert estimate_bytes(queue.machine) <= 1.5 * LIMIT
+
+
+def test_the_tubes_of_values_count_for_their_owner():
+    queue = Tenants()
+    for number in range(10):
+        queue.perform(value(f"key {number}", bytes(3_000)), BOB)
+    for number in range(500):
+        queue.perform(value("key", tube=f"results;{number}"))
+    assert queue.read("key 0") is not None
+
+
 def test_large_values_count_on_disk():
     queue = Tenants()
     for number in range(10):

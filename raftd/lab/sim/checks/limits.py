@@ -27,8 +27,6 @@ def check_memory(machine: StateMachine, stored_before_bytes: int, data: bytes) -
     exempt_bytes = (machine.watches + connections) * sizes.TUBE + machine.policies.dead * dead_bytes
     if is_old:  # nor for the empty result of a child, which is slightly larger than the child
         exempt_bytes += machine.workflows.child_count * (sizes.PINNED_RESULT - sizes.JOB)
-    else:  # nor for the tube of a value
-        exempt_bytes += len(machine.values.by_tube) * sizes.TUBE
     max_bytes = space.memory_base_bytes + (4 + is_old) * limit_bytes // 16 + exempt_bytes
     if usage.stored_bytes > max(max_bytes, stored_before_bytes):
         commands = getattr(c.decode_payload(data), "commands", ())
@@ -49,7 +47,8 @@ def _check_shared_budget(machine: StateMachine) -> None:
 def _check_budgets(machine: StateMachine) -> None:
     """Check that kept data exceeds its smallest budgets only within the limits."""
     space, usage, pools = machine.space, machine.usage, machine.kept.pools
-    limit_bytes, sizes_bytes = space.limit_bytes, [pool.size_bytes for pool in pools]
+    limit_bytes = space.limit_bytes
+    sizes_bytes = [pool.size_bytes + pool.tube_bytes for pool in pools]
     key_bytes, set_bytes, error_bytes, _ = sizes_bytes
     max_bytes = space.memory_base_bytes + 5 * limit_bytes // 16
     fits = (
@@ -59,7 +58,7 @@ def _check_budgets(machine: StateMachine) -> None:
     )
     require(fits, "I52", f"kept data uses {sizes_bytes} bytes of memory beside {usage}")
     if limit_bytes := space.disk_limit_bytes:
-        sizes_bytes = [pool.size_bytes + pool.large_bytes for pool in pools]
+        sizes_bytes = [pool.size_bytes + pool.tube_bytes + pool.large_bytes for pool in pools]
         fits = _fit(sizes_bytes, usage.disk_bytes, limit_bytes, space.disk_minimum_bytes)
         fits &= sizes_bytes[1] <= max(limit_bytes, 4 * space.disk_minimum_bytes)
         require(fits, "I52", f"kept data uses {sizes_bytes} bytes on disk beside {usage}")

@@ -29,6 +29,8 @@ class KeptItem(NamedTuple):
     name: Any
     memory: int
     large: int = 0
+    #: The tube of a value or the store of a set, which its owner pays for.
+    tube: str = ""
 
     def weigh(self, resource: str) -> int:
         return self.memory + self.large * (resource == "disk")
@@ -50,11 +52,6 @@ def find_members(model: Model) -> dict[SetKey, list[Job]]:
         if job["value"][2]:
             sets.setdefault(to_set_key(job["tube"], job["value"][2]), []).append(job)
     return sets
-
-
-def find_set_tubes(model: Model) -> set[str]:
-    sets = find_members(model).items()
-    return {job["tube"] for (store, _), jobs in sets for job in jobs if job["tube"] != store}
 
 
 def find_value(model: Model, tube: str, key: str) -> Job | None:
@@ -81,7 +78,8 @@ def list_items(model: Model) -> list[KeptItem]:
     for job in sizes.find_values(model):
         if job["value"][1] is not None and not job["value"][2]:
             order, id = (job["created"], _VALUE, job["id"]), job["id"]
-            items.append(KeptItem("results", job["value"][1], order, _VALUE, id, *_measure(job)))
+            item = KeptItem("results", job["value"][1], order, _VALUE, id, *_measure(job))
+            items.append(item._replace(tube=job["tube"] if model.level >= LEVEL else ""))
     return items if model.level < LEVEL else items + list_sets(model) + _list_errors(model)
 
 
@@ -100,7 +98,7 @@ def list_sets(model: Model) -> list[KeptItem]:
         memory += 1_000 + len(key[0]) + sizes.text_bytes(key[1])
         memory += 1_550 * len({job["tube"] for job in jobs} - {key[0]})
         order = max((job["id"], job["created"]) for job in jobs)
-        items.append(KeptItem("sets", jobs[0]["value"][1], order, _SET, key, memory, large))
+        items.append(KeptItem("sets", jobs[0]["value"][1], order, _SET, key, memory, large, key[0]))
     return items
 
 
@@ -122,7 +120,12 @@ def _measure(job: Job) -> tuple[int, int]:
 
 
 def weigh(items: list[KeptItem], pool: str, resource: str) -> int:
-    return sum(item.weigh(resource) for item in items if item.pool == pool)
+    return _sum([item for item in items if item.pool == pool], resource)
+
+
+def _sum(items: list[KeptItem], resource: str) -> int:
+    tubes = {(item.owner, item.tube) for item in items if item.tube}
+    return sum(item.weigh(resource) for item in items) + 1_550 * len(tubes)
 
 
 def sum_holdings(model: Model) -> list[dict[str, list[int]]]:
@@ -163,14 +166,15 @@ def find_excess(model: Model, job_bytes: int) -> tuple[str, str, int] | None:
 def trim(model: Model, pools: tuple[str, ...], resource: str, budget: int) -> None:
     """Evict from the owner who holds most, until `pools` together fit in `budget`."""
     while True:
-        items = [item for item in list_items(model) if item.pool in pools]
-        held: dict[str, int] = {}
-        for item in items:
-            held[item.owner] = held.get(item.owner, 0) + item.weigh(resource)
+        by_owner: dict[str, list[KeptItem]] = {}
+        for item in list_items(model):
+            if item.pool in pools:
+                by_owner.setdefault(item.owner, []).append(item)
+        held = {owner: _sum(items, resource) for owner, items in by_owner.items()}
         if sum(held.values()) <= budget:
             return
         largest = min(held, key=lambda owner: (-held[owner], owner))
-        own = [item for item in items if item.owner == largest]
+        own = by_owner[largest]
         if pools == ("sets",):
             chosen = max(own, key=lambda item: (item.weigh(resource), item.name))
             oldest = min(own, key=lambda item: item.order)

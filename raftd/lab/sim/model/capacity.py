@@ -239,7 +239,7 @@ def _measure(model: Model) -> int:
         other += count_failure_bytes(job) if is_old else 0
     tubes = len(model.tubes())
     groups = [name for table in model.groups.values() for name in table["by name"]]
-    stored -= 900 * len(budgets.find_set_tubes(model))
+    stored -= 900 * len({job["tube"] for job in find_values(model)}) * (not is_old)
     stored += 900 * tubes + 350 * len(model.policies) + 1_000 * min(tubes, len(groups))
     other += 50 * min(tubes, len(groups))
     stored += sum(950 + text_bytes(name) for name in groups)

@@ -17,6 +17,7 @@ from raftd.jobs.capacity import (
     memory_estimate,
 )
 from raftd.jobs.capacity.allowances import Space
+from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.state import Queue
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
@@ -44,6 +45,11 @@ def _kept_data_is_never_evicted(original: Any) -> Any:
 @mutant("kept data has no limit on disk", budgets, "_list_excesses")
 def _kept_data_has_no_limit_on_disk(original: Any) -> Any:
     return lambda queue, resource: original(queue, resource) if resource == "memory" else iter(())
+
+
+@mutant("tubes of values have no budget", Kept, "count_tube")
+def _tubes_of_values_have_no_budget(original: Any) -> Any:
+    return lambda *arguments: None
 
 
 @mutant("errors have no budget", Queue, "count_errors")

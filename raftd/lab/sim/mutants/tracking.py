@@ -120,6 +120,14 @@ def _wait_misses_a_stored_value(original: Any) -> Any:
     return lambda self: (id for id in original(self) if isinstance(id, int))
 
 
+@mutant("value replaced despite if_absent", operation_table, "TRANSITIONS", focus=_VALUES)
+def _value_replaced_despite_if_absent(original: Any) -> Any:
+    def set_value(original: Any, queue: Queue, session: Any, value: o.SetValue) -> Any:
+        return original(queue, session, replace(value, if_absent=False))
+
+    return replace_transition(original, set_value, o.SetValue)
+
+
 @mutant("evicted value is still awaited", framework_results, "was_evicted", focus=_EVICTED_VALUES)
 def _evicted_value_is_still_awaited(original: Any) -> Any:
     return lambda queue, tube, key: False
