@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import reduce
 from uuid import uuid4
 
 import pytest
@@ -118,6 +119,10 @@ def test_chord_stays_failed_if_another_member_is_replayed(app, raftd, tube, end)
 WORKFLOWS = {
     "chain": (lambda s: s("a") | s("b") | s("c"), "REVOKED"),
     "chain to group": (lambda s: s("a") | celery.group(s("b"), s("c")), "REVOKED"),
+    "chain to large group": (
+        lambda s: s("a") | celery.group([s("b") for _ in range(20)]),
+        "REVOKED",
+    ),
     "chain to chord": (lambda s: s("a") | celery.group(s("b"), s("c")) | s("d"), "REVOKED"),
     "chord to chain": (lambda s: celery.chord([s("a"), s("b")], s("c") | s("d")), "FAILURE"),
     "chord to group": (
@@ -126,6 +131,12 @@ WORKFLOWS = {
     ),
     "nested chord": (
         lambda s: celery.chord([celery.chord([s("a"), s("b")], s("c")), s("d")], s("e")),
+        "FAILURE",
+    ),
+    "deeply nested chord": (
+        lambda s: reduce(
+            lambda inner, name: celery.chord([inner, s("x")], s(name)), "bcdef", s("a")
+        ),
         "FAILURE",
     ),
     "generated header": (lambda s: celery.chord((s(name) for name in "abc"), s("d")), "FAILURE"),

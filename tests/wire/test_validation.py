@@ -53,7 +53,7 @@ def test_every_field_has_a_check(kind):
         (o.SetValue("results;t", "key", b"", set_name="s" * 201), "set_name"),
         (o.Put("t", [JOB], notices=o.Notices("t", ("key",))), "tube"),
         (o.Put("t", [JOB], notices=o.Notices("results;t", ("key",), (), "ann")), "owner"),
-        (o.Put("t", [JOB], notices=o.Notices("results;t", ("a",) * 9, ("b",) * 8)), "notices"),
+        (o.Put("t", [JOB], notices=o.Notices("results;t", ("a",) * 3, ("b",) * 2)), "notices"),
         (o.Put("t", [JOB] * 2, notices=o.Notices("results;t", ("key",))), "notices"),
         (o.DeleteAndPut((1, 1), [o.Put("t", [JOB], notices=o.Notices("t", ()))]), "puts"),
         (o.DeleteAndPut((1, 1), []), "puts"),

@@ -3,7 +3,8 @@
 No worker stores a result if a task's job is buried, dies, is cancelled or expires. The put of a
 task therefore names *notices*: in these cases, the cluster stores the job's id as a link beside the
 result's key, and a reader asks for that job's outcome. A task that is kicked or replayed is thus
-pending again. A link can also list other keys, such as that of a chord.
+pending again. A link can also list other keys, such as that of a chord. A job has few
+notices, so its sender makes any further keys *aliases* of the first.
 
 A key that several jobs share, such as that of a chord's header, names only the last job that has
 stopped. If that job runs again, the reader follows the list of the key's members.
@@ -81,14 +82,20 @@ def request_notices(client: Driver, results: AwaitedResults | None) -> Iterator[
     """Add notices for `results` to the puts in the block, if they are in the client's cluster."""
     notices = None
     if results is not None and _is_connected_to(client, results.url):
-        shared = tuple(to_unique(key, "link") for key in results.shared_keys[: MAX_NOTICES // 2])
-        own = tuple(to_unique(key, "link") for key in results.keys[: MAX_NOTICES - len(shared)])
-        notices = Notices(to_tube(results.name), own, shared)
+        shared, keys = results.shared_keys[: MAX_NOTICES - 1], results.keys
+        own = keys[: MAX_NOTICES - len(shared)]
+        notices = Notices(to_tube(results.name), _to_uniques(own), _to_uniques(shared))
+        for key in [*keys[len(own) :], *results.shared_keys[len(shared) :]]:
+            ResultLinks(client, results.name).set(key, keys[0])
     previous = put_calls.notices.set(notices)
     try:
         yield
     finally:
         put_calls.notices.reset(previous)
+
+
+def _to_uniques(keys: Sequence[str]) -> tuple[str, ...]:
+    return tuple(to_unique(key, "link") for key in keys)
 
 
 def to_members_key(key: str) -> str:
@@ -109,8 +116,8 @@ class ResultLinks:
         self._client = client
         self._tube = to_tube(name)
 
-    def set(self, key: str, others: list[str]) -> None:
-        """Link a key to the keys that it depends on, in the background."""
+    def set(self, key: str, others: list[str] | str) -> None:
+        """In the background, link a key to those that it depends on, or make it an alias."""
         body = json.dumps(others).encode()
         with mark_broker_puts():
             call = value_calls.set_value(self._tube, to_unique(key, "link"), body, _LINK_S)
@@ -148,12 +155,17 @@ class ResultLinks:
         }
         lists = {key: link for key, link in links.items() if isinstance(link, list)}
         lists |= {key: [to_members_key(key)] for key in ids if key not in endings}
+        aliases = {key: link for key, link in links.items() if isinstance(link, str)}
+        lists |= {key: [link, to_members_key(key)] for key, link in aliases.items()}
         visited = visited.union(keys)
+        found = dict(endings)
         if members := {member for link in lists.values() for member in link} - visited:
-            found = yield from self._search(sorted(members), visited)
-            for key, link in lists.items():
-                if causes := [found[member] for member in link if member in found]:
-                    endings[key] = Ending("member", causes[0].text)
+            found |= yield from self._search(sorted(members), visited)
+        for key, link in lists.items():
+            if key in aliases and aliases[key] in found:
+                endings[key] = found[aliases[key]]
+            elif causes := [found[member] for member in link if member in found]:
+                endings[key] = Ending("member", causes[0].text)
         return endings
 
 

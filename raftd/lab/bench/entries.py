@@ -35,6 +35,7 @@ from raftd.limits import (
     MAX_JOBS_PER_OPERATION,
     MAX_JOBS_PER_PUT,
     MAX_JOBS_PER_RESERVE,
+    MAX_NOTICES,
     MAX_TRACEBACK_LENGTH,
     MAX_WATCHED_TUBES,
     SESSION_TIMEOUT_MS,
@@ -596,6 +597,17 @@ def _cancel(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     cancel = operations.CancelJobs([id for id, _ in jobs])
     for operation in (operations.ReportProgress(jobs, 0.5), cancel, operations.Release(jobs)):
         yield _perform(queue, operation)
+
+
+@_register("cancellation of 400 jobs with notices")
+def _cancel_with_notices(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
+    first_id = queue.machine.last_id + 1
+    ids = list(range(first_id, first_id + MAX_JOBS_PER_OPERATION))
+    for id in ids:
+        keys = tuple(f"link {id} {number}" for number in range(MAX_NOTICES))
+        notices = operations.Notices("results;bench", keys)
+        _perform(queue, operations.Put("tasks", _new_jobs(1), notices=notices))
+    yield _perform(queue, operations.CancelJobs(ids))
 
 
 @_register("result of 1 MiB that evicts small results")
