@@ -50,7 +50,8 @@ class Subscriber:
 
     def start(self, call: HttpRequest) -> bool:
         """Start the reply. Return False if the client has disconnected, or for HEAD requests."""
-        stream = call.stream(f"{EVENT_STREAM}; charset=utf-8", self)
+        # Without this header, nginx holds the events back until its buffer is full.
+        stream = call.stream(f"{EVENT_STREAM}; charset=utf-8", self, {"X-Accel-Buffering": "no"})
         if stream is not None:
             self.stream, self.is_open = stream, True
             stream.write(b"retry: 1000\n\n")
