@@ -7,7 +7,7 @@ from itertools import islice
 
 from raftd.client.tls import describe_connection_error, open_connection
 from raftd.client.url import HostPort
-from raftd.common.addresses import format_address
+from raftd.common.addresses import format_address, is_loopback
 from raftd.errors import RaftdError
 from raftd.wire.line_reply_parser import ReplyParser
 
@@ -25,6 +25,7 @@ class Beanstalkd:
 
     def __init__(self, address: HostPort, timeout_s: float) -> None:
         self.address = format_address(*address)
+        self.is_local = is_loopback(address[0])
         self._parser = ReplyParser()
         self._watched = "default"
         try:

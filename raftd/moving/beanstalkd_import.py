@@ -3,6 +3,9 @@
 Each batch is read, stored with a checkpoint that lists its jobs, and then deleted at the source. An
 import that finds a checkpoint therefore starts by deleting the listed jobs.
 
+Each process of beanstalkd has its own checkpoint, because one address can lead to different servers
+from different machines. A restarted server is recognized by the jobs that its checkpoint lists.
+
 beanstalkd cannot list jobs. Ready jobs are reserved, which yields them in order and withholds them
 from workers. Other jobs are found by probing the ids around the one job that `peek-buried`,
 `peek-delayed` or `peek-ready` shows.
@@ -25,11 +28,13 @@ from raftd.client.blocking import Client
 from raftd.client.errors import NotAuthorized
 from raftd.common.exit_signals import delay_signals
 from raftd.errors import CommandRefused, RaftdError
+from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES
 from raftd.moving.beanstalkd import Beanstalkd, Fields
 from raftd.moving.checkpoint import (
     BATCH_BYTES,
     CHECKPOINT_TUBE_PREFIX,
     Checkpoint,
+    find_checkpoints,
     pause_tube,
 )
 from raftd.moving.file_format import MAX_TIME_S, JobLine
@@ -49,6 +54,8 @@ class _Note(msgspec.Struct):
     #: The process of beanstalkd in which the ids are valid.
     server: str
     jobs: dict[int, str]
+    #: The host name of the server, if its address is on loopback and so does not identify it.
+    host: str = ""
 
 
 class _Found(NamedTuple):
@@ -87,10 +94,14 @@ class BeanstalkdImport:
         self._source = source
         self._tally = tally
         self._max_job_bytes = max_job_bytes
-        name = f"beanstalkd;{_digest(source.address.lower().encode())}"
-        self._checkpoint = Checkpoint(client, name, timeout_s)
+        self._timeout_s = timeout_s
         self._stats = source.stats()
         self._server = self._stats.get("id", self._stats["pid"])
+        self._host = self._stats.get("hostname", "") if source.is_local else ""
+        #: The beginning of the names of all checkpoints for this address.
+        self._prefix = f"beanstalkd;{_digest(source.address.lower().encode())}"
+        name = f"{self._prefix};{_digest(self._server.encode())}"
+        self._checkpoint = Checkpoint(client, name, timeout_s)
         #: The note that `_undeleted` reflects, and the stored jobs that the source still has.
         self._note = b""
         self._undeleted: dict[int, str] = {}
@@ -118,6 +129,7 @@ class BeanstalkdImport:
             self._checkpoint.remove()
             raise CommandRefused(f"{self._source.address} belongs to the target cluster")
         try:
+            self._finish_earlier_imports()
             self._move_all(follows)
         except SystemExit:
             with suppress(RaftdError):
@@ -141,10 +153,17 @@ class BeanstalkdImport:
             self._tally.warn(
                 "beanstalkd has workers: a job that they take while it is being moved runs twice"
             )
-        if int(self._stats["max-job-size"]) > self._max_job_bytes:
+        source_bytes = int(self._stats["max-job-size"])
+        if source_bytes > self._max_job_bytes:
             self._tally.warn(
                 "beanstalkd accepts larger jobs than the cluster: the import stops at a job of "
                 f"more than {self._max_job_bytes:,} bytes (max_job_size)"
+            )
+        if source_bytes > MAX_JOB_BYTES and self._max_job_bytes == DEFAULT_JOB_BYTES:
+            self._tally.warn(
+                f"beanstalkd accepts jobs of {source_bytes:,} bytes, but unless max_job_size is "
+                f"set, the cluster rejects puts of more than {MAX_JOB_BYTES:,} bytes from "
+                "beanstalkd clients"
             )
 
     def _warn_of_tube(self, name: str, tube: Fields) -> None:
@@ -163,12 +182,33 @@ class BeanstalkdImport:
         """Take the checkpoint, and delete the jobs that another import has left at the source."""
         note = self._checkpoint.take()
         if note and note != self._note:
-            self._undeleted = self._recognize(msgspec.json.decode(note, type=_Note))
+            self._undeleted = self._recognize(note)
             self._delete_stored()
         self._note = note
 
-    def _recognize(self, note: _Note) -> dict[int, str]:
+    def _finish_earlier_imports(self) -> None:
+        """Delete the jobs that were stored before the source restarted, and their checkpoints."""
+        for other in find_checkpoints(self._client, self._prefix, self._timeout_s):
+            job = other.find()
+            if job is None or other.tube == self._checkpoint.tube:
+                continue
+            if self._recognize(job.body):
+                self._undeleted |= self._recognize(other.take())
+                self._delete_stored()
+                if not self._undeleted:
+                    other.remove()
+            elif job.state == "ready":
+                self._tally.warn(
+                    f"the cluster has a checkpoint for another process at {self._source.address}. "
+                    "Unless that process runs on another machine, remove it: "
+                    f"`raftd tube clear '{other.tube}' ready`"
+                )
+
+    def _recognize(self, encoded: bytes) -> dict[int, str]:
         """Return the jobs of a note that the source has. A restarted source can reuse ids."""
+        note = msgspec.json.decode(encoded, type=_Note) if encoded else None
+        if note is None or note.host not in ("", self._host):
+            return {}
         stats = self._source.stats()
         jobs = self._source.describe_jobs(list(note.jobs))
         if note.server != self._server:
@@ -230,7 +270,7 @@ class BeanstalkdImport:
         found = [item for item in found if item.id not in self._undeleted]
         batch = found[: self._count_fitting(found)]
         digests = {id: _digest(job.tube.encode(), job.data) for id, job in batch}
-        note = msgspec.json.encode(_Note(self._server, self._undeleted | digests))
+        note = msgspec.json.encode(_Note(self._server, self._undeleted | digests, self._host))
         with delay_signals():  # a stored job that stays at the source could run twice
             is_stored = bool(batch) and self._checkpoint.store((job for _, job in batch), note)
             if is_stored:

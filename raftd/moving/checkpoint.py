@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 from functools import partial
+from itertools import takewhile
 
 import msgspec
 
@@ -75,6 +76,10 @@ class Checkpoint:
         """Return the checkpoint of a finished or an interrupted import, without reserving it."""
         return self._client.peek_next(self.tube, "delayed" if is_finished else "ready")
 
+    def find(self) -> JobInfo | None:
+        """Return the checkpoint, even if an import holds it."""
+        return next(self._client.find(self.tube), None)
+
     def take(self) -> bytes:
         """Reserve the checkpoint, which is created if necessary, and return its note."""
         deadline_s = time.monotonic() + self._timeout_s
@@ -141,6 +146,14 @@ class Checkpoint:
         except LostReservation:
             raise RaftdError("the import has lost its checkpoint: its session has ended") from None
         self._job = None
+
+
+def find_checkpoints(client: Client, prefix: str, timeout_s: float) -> list[Checkpoint]:
+    """Return the checkpoints whose names start with `prefix`."""
+    tubes = (stats.tube for stats in client.tubes(after=CHECKPOINT_TUBE_PREFIX))
+    checkpoints = takewhile(lambda tube: tube.startswith(CHECKPOINT_TUBE_PREFIX), tubes)
+    names = (tube.removeprefix(CHECKPOINT_TUBE_PREFIX) for tube in checkpoints)
+    return [Checkpoint(client, name, timeout_s) for name in names if name.startswith(prefix)]
 
 
 def _reject(tube: str, reply: object) -> None:

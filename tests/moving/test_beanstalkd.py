@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import select
 import shutil
@@ -160,6 +161,63 @@ def test_an_equal_job_with_a_reused_id_is_moved(raftd, queue, source):
     assert source.put(b"job") == id
     raftd(f"import {source.url}")
     assert bodies(queue, "mail") == [b"job", b"job"]
+
+
+@pytest.fixture
+def namesake(source, monkeypatch):
+    """Another beanstalkd. The import sees the address of `source` for both, as on two machines."""
+    other = Source()
+    other.start()
+    address = f"127.0.0.1:{source.port}"
+    monkeypatch.setattr("raftd.moving.beanstalkd.format_address", lambda *_: address)
+    yield other
+    other.stop()
+
+
+def test_servers_with_the_same_address_keep_their_own_checkpoints(raftd, queue, source, namesake):
+    source.put(b"first")
+    namesake.put(b"second")
+    import_without_deleting(raftd, source)
+    warnings = raftd(f"import {namesake.url}").stderr
+    raftd(f"import {source.url}")
+    assert bodies(queue, "mail") == [b"first", b"second"]
+    assert "checkpoint for another process" in warnings
+    assert [stats.tube for stats in queue.tubes()] == ["default", "mail"]
+
+
+def test_an_equal_job_of_another_machine_is_moved(
+    raftd, queue, source, namesake, tmp_path, monkeypatch
+):
+    source.put(b"job")
+    import_without_deleting(raftd, source)
+    namesake.start("-b", tmp_path)
+    namesake.put(b"job")
+    namesake.start("-b", tmp_path)
+    stats = Beanstalkd.stats
+    monkeypatch.setattr(Beanstalkd, "stats", lambda self: stats(self) | {"hostname": "other"})
+    raftd(f"import {namesake.url}")
+    assert bodies(queue, "mail") == [b"job", b"job"]
+
+
+def test_a_checkpoint_for_the_address_alone_is_continued(raftd, queue, source):
+    """Released versions name the tube after the address, and their note has no host."""
+    source.put(b"job")
+    import_without_deleting(raftd, source)
+    (tube,) = (stats.tube for stats in queue.tubes() if stats.tube.startswith("import;"))
+    job = queue.reserve(tube)
+    note = json.loads(job.body)
+    queue.put(tube.rpartition(";")[0], json.dumps({"server": note["server"], "jobs": note["jobs"]}))
+    job.delete()
+    raftd(f"import {source.url}")
+    assert (source.count(), bodies(queue, "mail")) == (0, [b"job"])
+    assert [stats.tube for stats in queue.tubes()] == ["default", "mail"]
+
+
+@pytest.mark.parametrize("size_bytes", [65_535, 65_536])
+def test_a_limit_above_that_of_the_line_protocol_is_reported(raftd, source, size_bytes):
+    source.start("-z", size_bytes)
+    warnings = raftd(f"import {source.url} --dry-run").stderr
+    assert ("more than 65,535 bytes from beanstalkd clients" in warnings) == (size_bytes > 65_535)
 
 
 def test_a_stored_job_that_a_worker_takes_and_releases_is_not_moved_again(raftd, queue, source):
