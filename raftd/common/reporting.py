@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Callable, Collection
 from itertools import groupby
 
+import msgspec
+
 #: Called with the amount of completed work and the total, which is None if it is unknown.
 Progress = Callable[[int, int | None], None]
+
+#: Characters that msgspec does not escape, and that may not be printable.
+_BEYOND_PRINTABLE_ASCII = re.compile(r"[^\x00-\x7e]")
 
 
 def describe_jobs(ids: Collection[int]) -> str:
@@ -21,3 +28,13 @@ def describe_jobs(ids: Collection[int]) -> str:
 def printable(text: str) -> str:
     """Replace control characters so that the text is safe to print on a terminal."""
     return "".join(letter if letter.isprintable() else "?" for letter in text)
+
+
+def printable_json(value: object) -> str:
+    """Return a value as JSON, with escape sequences for unprintable characters."""
+    text = msgspec.json.encode(value).decode()
+    return text if text.isprintable() else _BEYOND_PRINTABLE_ASCII.sub(_escape_in_json, text)
+
+
+def _escape_in_json(match: re.Match[str]) -> str:
+    return match[0] if match[0].isprintable() else json.dumps(match[0]).strip('"')

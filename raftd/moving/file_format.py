@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Raw, Struct
 
+from raftd.common.reporting import printable_json
 from raftd.errors import UNDECODABLE
 from raftd.limits import ENDLESS_PAUSE_MS, MAX_JOB_BYTES_CEILING
 from raftd.wire.policy_document import PolicyDocument, convert, to_policy
@@ -68,13 +69,13 @@ class JobLine(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 
 def encode_line(line: TubeLine | JobLine) -> bytes:
-    """Return a line with its line ending. A body is written as text if possible."""
+    """Return a printable line with its line ending. A body is written as text if possible."""
     if isinstance(line, JobLine) and line.base64 is not None:
         with suppress(UnicodeDecodeError):
             readable = msgspec.structs.replace(line, body=line.base64.decode(), base64=None)
-            if len(encoded := msgspec.json.encode(readable)) <= MAX_LINE_BYTES:
+            if len(encoded := printable_json(readable).encode()) <= MAX_LINE_BYTES:
                 return encoded + b"\n"
-    return msgspec.json.encode(line) + b"\n"
+    return printable_json(line).encode() + b"\n"
 
 
 def decode_line(text: str) -> TubeLine | JobLine:

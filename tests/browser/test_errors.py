@@ -70,6 +70,18 @@ def test_html_in_errors_is_shown_as_text(cluster, queue, open_page):
     assert page.locator("main img, main b b, main code b").count() == 0
 
 
+def test_name_cannot_reverse_a_sentence(cluster, queue, open_page):
+    queue.set_policy("reversed", {"max_attempts": 1})
+    for _ in range(5):
+        queue.put("reversed", "x")
+        queue.reserve("reversed").fail("Key\u202eError")
+    page = open_page(get_origin(cluster, 1), "#/tube/reversed")
+    page.locator(".errors li", has_text="Key").first.wait_for()
+    text = page.locator("main").inner_text()
+    assert "\u202e" not in text
+    assert r"Key\u202eError" in text
+
+
 def test_history_can_cover_a_week(cluster, queue, open_page):
     queue.put("week", "x")
     page = open_page(get_origin(cluster, 1), "#/tube/week")

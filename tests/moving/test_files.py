@@ -252,3 +252,12 @@ def test_a_second_first_checkpoint_is_discarded(queue):
     assert taken.take() == b"note"
     assert bodies(queue, "import;test") == [b"note"]
     taken.remove()
+
+
+def test_an_export_escapes_control_characters(raftd, queue):
+    text = "é\x1b\x7f\x9b\u202e\U000e0001"
+    queue.put("mail", text, headers={"name": text})
+    line = raftd("export mail").stdout.removesuffix("\n")
+    assert line.isprintable()
+    job = decode_line(line)
+    assert (job.body, job.headers) == (text, {"name": text})

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -13,7 +11,7 @@ import click
 import msgspec
 
 from raftd.cli.support.argument_types import Callback, Decorator
-from raftd.common.reporting import Progress, printable
+from raftd.common.reporting import Progress, printable, printable_json
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -21,8 +19,6 @@ if TYPE_CHECKING:
 
 #: Output width for pipes and files, large enough to prevent line wrapping.
 _PIPE_WIDTH = 10_000
-#: Characters that msgspec does not escape, and that may not be printable.
-_BEYOND_PRINTABLE_ASCII = re.compile(r"[^\x00-\x7e]")
 
 #: Option for commands that print a single object.
 json_object = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -54,17 +50,8 @@ def json_rows(default: JsonFormat) -> Decorator:
 
 def print_json(value: object, is_indented: bool = False) -> None:
     """Print a value as JSON in UTF-8, with escape sequences for unprintable characters."""
-    text = _encode_json(value)
+    text = printable_json(value)
     click.echo((msgspec.json.format(text) if is_indented else text).encode())
-
-
-def _encode_json(value: object) -> str:
-    text = msgspec.json.encode(value).decode()
-    return text if text.isprintable() else _BEYOND_PRINTABLE_ASCII.sub(_escape_in_json, text)
-
-
-def _escape_in_json(match: re.Match[str]) -> str:
-    return match[0] if match[0].isprintable() else json.dumps(match[0]).strip('"')
 
 
 def print_rows(rows: Iterable[object], form: JsonFormat, is_indented: bool = False) -> None:
@@ -84,7 +71,7 @@ def stream_rows(rows: Iterable[object], form: JsonFormat) -> None:
     click.echo(b"[", nl=False)
     try:
         for position, row in enumerate(rows):
-            click.echo(f"{',' if position else ''}{_encode_json(row)}".encode(), nl=False)
+            click.echo(f"{',' if position else ''}{printable_json(row)}".encode(), nl=False)
     finally:
         click.echo(b"]")
 

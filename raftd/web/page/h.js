@@ -9,6 +9,13 @@ const SVG = "http://www.w3.org/2000/svg";
 const SVG_TAGS = new Set(["svg", "g", "path", "circle", "line", "polyline", "text"]);
 // The current value of an input is a property; its attribute is the initial value.
 const PROPERTIES = new Set(["value", "checked"]);
+// Characters that change the direction of all text after them.
+const DIRECTION_CONTROLS = /[\u202a-\u202e\u2066-\u2069]/g;
+
+// Replace these characters with escape sequences, so that a name cannot reverse a sentence.
+const printable = (value) => (
+  String(value).replace(DIRECTION_CONTROLS, (control) => `\\u${control.charCodeAt(0).toString(16)}`)
+);
 
 export function h(tag, props, ...children) {
   return { tag, props: props ?? {}, key: props?.key, children: describeAll(children) };
@@ -17,7 +24,7 @@ export function h(tag, props, ...children) {
 const isPresent = (child) => (
   child !== null && child !== undefined && child !== false && child !== ""
 );
-const describe = (child) => (typeof child === "object" ? child : { text: String(child) });
+const describe = (child) => (typeof child === "object" ? child : { text: printable(child) });
 const describeAll = (children) => children.flat(Infinity).filter(isPresent).map(describe);
 
 // The current descriptions by element.
