@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import product
 
 from raftd.errors import CommandRefused
+from raftd.jobs.auth.grants import Patterns
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 from raftd.schema.users import ALL_TUBES, Grant, Right
 
@@ -81,6 +83,30 @@ def combine(rights: Iterable[Right], tubes: Iterable[str], is_denied: bool = Fal
     """Return a grant of each right on each pattern."""
     rights = list(rights)
     return [Grant(right, pattern, is_denied) for pattern in tubes for right in rights]
+
+
+def find_overlap(tubes: Iterable[str], grants: Iterable[Grant]) -> tuple[str, str] | None:
+    """Return a pattern of `tubes` and a pattern of `grants` that match the same tube, or None.
+
+    The grants of monitors and operators are ignored, and so are Celery's mailboxes.
+    """
+    others = (
+        grant.tubes
+        for grant in grants
+        if grant.right is not _READ and not grant.is_denied
+        if grant.tubes != ALL_TUBES and not grant.tubes.endswith(".pidbox")
+    )
+    return next((pair for pair in product(tubes, others) if _overlaps(*pair)), None)
+
+
+def _overlaps(first: str, second: str) -> bool:
+    """Return whether a tube name can match both patterns."""
+    if "*" not in first or "*" not in second:
+        return Patterns([first]).matches(second) or Patterns([second]).matches(first)
+    (start, end), (other_start, other_end) = first.split("*"), second.split("*")
+    return (start.startswith(other_start) or other_start.startswith(start)) and (
+        end.endswith(other_end) or other_end.endswith(end)
+    )
 
 
 def describe_settings(role: str, user: str, tubes: Sequence[str]) -> str:

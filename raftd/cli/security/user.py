@@ -24,6 +24,7 @@ from raftd.cli.support.output import (
     print_table,
     with_aliases,
 )
+from raftd.common.diagnostics import warn
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
 from raftd.errors import CommandRefused
 from raftd.schema.users import (
@@ -116,6 +117,17 @@ def user_add(
     for each in role:
         if settings := roles.describe_settings(each, name, patterns[each]):
             click.echo(f"\nThe application needs these settings:\n\n{indent(settings, '    ')}")
+    if own := [pattern for each in role if each != "monitor" for pattern in patterns[each]]:
+        _warn_of_overlaps(cluster, name, own)
+
+
+def _warn_of_overlaps(cluster: ClusterClient, name: str, tubes: list[str]) -> None:
+    for other in request_users(cluster, ""):
+        if other.name != name and (overlap := roles.find_overlap(tubes, other.grants)):
+            warn(
+                f"the tubes {overlap[0]!r} of user {name} overlap {overlap[1]!r} of user "
+                f"{other.name}. If they are separate applications, change their grants"
+            )
 
 
 def _describe_rights(grants: list[Grant]) -> Iterator[str]:

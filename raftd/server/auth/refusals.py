@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Iterator
+from itertools import starmap
 from typing import Any
 
 from raftd.jobs.auth.grants import Patterns
@@ -69,14 +70,28 @@ def explain(permissions: Permissions, *needs: Need) -> str:
 
 def explain_commands(permissions: Permissions, commands: Iterable[Any]) -> str:
     """Return the reason why one of these commands or operations was refused."""
-    return explain(
-        permissions, *(need for each in commands for need in _find_needs(permissions, each))
-    )
+    needs: list[Need] = []
+    for command in commands:
+        if isinstance(command, c.Perform | c.Replay | c.ChangeSchedule):
+            command = command.what
+        needs += _find_needs(permissions, command)
+        if _has_taken_name(permissions, command) and all(starmap(permissions.allows, needs)):
+            return (
+                f"the schedule name {command.name!r} is taken by a schedule that user "
+                f"{permissions.user} may not manage: all users share these names, so choose another"
+            )
+    return explain(permissions, *needs)
+
+
+def _has_taken_name(permissions: Permissions, command: Any) -> bool:
+    """Return whether a command would replace a schedule that the user may not manage."""
+    if not isinstance(command, o.SetSchedule) or command.plan is None:
+        return False
+    existing = permissions.node.machine.schedules.by_name.get(command.name)
+    return existing is not None and not permissions.allows(Right.MANAGE, existing.plan.tube)
 
 
 def _find_needs(permissions: Permissions, command: Any) -> Iterator[Need]:
-    if isinstance(command, c.Perform | c.Replay | c.ChangeSchedule):
-        command = command.what
     _, check = TRANSITIONS.get(type(command), (None, None))
     if isinstance(check, Requirement):
         for right, tube in check.find(command):

@@ -10,6 +10,7 @@ import urllib.request
 
 import pytest
 
+from raftd.cli.security import roles
 from raftd.client import Client, NotAuthorized, Successor
 from raftd.testing.local_cluster import LocalCluster
 from tests import forks
@@ -65,6 +66,30 @@ def test_rejected_user_leaves_no_credentials(cluster, arguments, error):
     assert error in run(cluster, f"user add {arguments}").stderr
     assert not list(cluster.directory.glob("again/*"))
     assert "does not exist" in run(cluster, "user list eve").stderr
+
+
+def test_overlap_with_another_application_is_reported(cluster):
+    assert not run(cluster, "user add shopping --role celery").stderr
+    result = run(cluster, "user add shop --role worker --tubes 'shop*'")
+    assert result.returncode == 0
+    assert "'shop*' of user shop overlap 'shopping' of user shopping" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("own", "role", "other", "overlaps"),
+    [
+        ("mail", "producer", "mail", True),
+        ("mail.eu", "worker", "mail.*", True),
+        ("mail.*", "worker", "*.eu", True),
+        ("m*.eu", "worker", "mail*u", True),
+        ("mail.*", "celery", "mailer.*", False),
+        ("m*.eu", "worker", "m*.us", False),
+        ("mail", "monitor", "mail", False),
+        ("mail", "worker", "*", False),
+    ],
+)
+def test_overlap_of_patterns(own, role, other, overlaps):
+    assert bool(roles.find_overlap([own], roles.find_grants(role, "other", [other]))) == overlaps
 
 
 def test_several_rights_and_patterns(cluster):

@@ -205,3 +205,20 @@ def test_every_user_can_read_the_members(listeners):
     assert isinstance(response.reply, w.Members)
     assert http.get("/v1/cluster", GUEST) == 200
     assert http.get("/v1/cluster") == 401
+
+
+def test_refusal_reports_a_taken_schedule_name_without_its_tube(listeners):
+    grants = (g.AddGrant("guest", Grant(right, "own")) for right in (Right.PUT, Right.MANAGE))
+    change_access(listeners, TOKEN, *grants)
+    http = listeners.http()
+
+    def set_schedule(token, tube):
+        schedule = {"tube": tube, "every_s": 3600, "body": "x"}
+        return http.request("PUT", "/v1/schedules/nightly", token, schedule)
+
+    assert set_schedule(TOKEN, "secret")[0] == 200
+    status, problem = set_schedule(GUEST, "own")
+    assert status == 403
+    assert "the schedule name 'nightly' is taken" in str(problem)
+    assert "secret" not in str(problem)
+    assert "lacks the right manage on tube other" in str(set_schedule(GUEST, "other"))
