@@ -23,12 +23,14 @@ from tests.documents.shell import find_examples
 from tests.frameworks.harness import WAIT_S, kill
 from tests.paths import ROOT
 from tests.processes.harness import Closed, LineClient
+from tests.processes.membership.cluster_dns import DOMAIN, ClusterDns
 from tests.processes.secure import SecureCluster
 
 HERE = Path(__file__).parent
 GUIDE = (ROOT / "docs/languages.md").read_text()
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin"
 HOSTS = {1: "a", 2: "b", 3: "c"}
+_OWN_MOUNTS = ["unshare", "--map-root-user", "--mount"]
 
 
 def require(*programs):
@@ -142,25 +144,55 @@ class Deployment:
     def find_address(self, node, listener):
         return "{}:{}".format(*self.cluster.address(node, listener))
 
-    def configure_proxy(self, line_port, http_port):
-        """Write the shipped configuration with other addresses and paths. Return its file."""
+    def configure_proxy(self, line_port, http_port, domain="", dns_port=None):
+        """Write the shipped configuration with other addresses and paths. Return its file.
+
+        With a `domain`, the proxy must resolve the nodes' names in it.
+        """
         text = (ROOT / "conf/haproxy.cfg").read_text()
         changes = {
             "/etc/haproxy": self.directory,
             "127.0.0.1:11300": f"127.0.0.1:{line_port}",
             "127.0.0.1:11303": f"127.0.0.1:{http_port}",
+            "parse-resolv-conf": f"nameserver test 127.0.0.1:{dns_port or free_ports(1)[0]}",
+            " port 11304": "",
         }
         for node, host in HOSTS.items():
-            changes[f" {host}:11300"] = f" {self.find_address(node, 'line')}"
-            changes[f" {host}:11303"] = f" {self.find_address(node, 'http')}"
-            changes[f"{host} port 11304"] = f"{host} port {self.cluster.addresses[node]['health']}"
-        if os.geteuid() != 0:  # only root can change the user
+            ports = self.cluster.addresses[node]
+            name = f"{host}.{domain}" if domain else self.cluster.address(node, "line")[0]
+            for listener, port in (("line", 11300), ("http", 11303)):
+                changes[f'"${{NODE_{node}}}:{port}"'] = (
+                    f"{name}:{ports[listener]} port {ports['health']}"
+                )
+        if domain or os.geteuid() != 0:  # only root outside a namespace can change the user
             changes["    user haproxy\n    group haproxy\n"] = ""
         pattern = "|".join(map(re.escape, changes))
         assert set(re.findall(pattern, text)) == set(changes)
         path = self.directory / f"haproxy-{line_port}.cfg"
         path.write_text(re.sub(pattern, lambda found: str(changes[found[0]]), text))
         return path
+
+    @contextmanager
+    def start_resolving_proxy(self, hosts=""):
+        """Run another proxy. Yield its HTTP port, and the records of its only DNS server.
+
+        `hosts` is the text of its /etc/hosts.
+        """
+        require("haproxy", "unshare")
+        if subprocess.run([*_OWN_MOUNTS, "true"], capture_output=True).returncode:
+            pytest.skip("needs permission to create user namespaces")
+        line_port, http_port = free_ports(2)
+        (self.directory / "hosts").write_text(hosts)
+        (self.directory / "nsswitch.conf").write_text("hosts: files\n")
+        with ClusterDns("127.0.0.1", 0) as dns, ExitStack() as stack:
+            stack.callback(dns.shutdown)
+            path = self.configure_proxy(line_port, http_port, DOMAIN, dns.server_address[1])
+            script = (
+                "mount --bind hosts /etc/hosts && mount --bind nsswitch.conf /etc/nsswitch.conf && "
+                f"exec haproxy -db -f {path}"
+            )
+            stack.enter_context(self.start(shlex.join(["exec", *_OWN_MOUNTS, "sh", "-c", script])))
+            yield http_port, dns.records
 
     def use_proxy(self):
         """Start HAProxy unless it is running, and wait until it uses all nodes."""
@@ -175,7 +207,7 @@ class Deployment:
 
         def uses_nodes():
             assert self._proxy.process.poll() is None, self._proxy.output
-            states = dict(re.findall(r"Server (\S+) is (UP|DOWN)", self._proxy.output))
+            states = dict(re.findall(r"Server (\S+/node-\d) is (UP|DOWN)", self._proxy.output))
             down = {name for name, state in states.items() if state == "DOWN"}
             unused = HOSTS.keys() - nodes
             expected = {f"{name}/node-{node}" for name in ("beanstalkd", "http") for node in unused}

@@ -27,6 +27,7 @@ from tests.languages.harness import (
     wait_until,
 )
 from tests.processes.harness import Closed, LineClient
+from tests.processes.membership.cluster_dns import DOMAIN
 
 pytestmark = pytest.mark.load
 
@@ -134,11 +135,49 @@ def test_proxy_refuses_nodes_with_another_name(site):
     require("haproxy")
     line_port, http_port = free_ports(2)
     path = site.configure_proxy(line_port, http_port)
-    path.write_text(re.sub(r"verifyhost (\w) ", r"verifyhost not-\1 ", path.read_text()))
+    path.write_text(re.sub(r"(setenv NODE_\d) ", r"\1 not-", path.read_text()))
     with site.start(f"exec haproxy -db -f {path}"):
         assert wait_until(lambda: fetch_status(http_port, "/healthz"), "the proxy") == 503
         with closing(LineClient(line_port)) as client, pytest.raises(Closed):
             client.ask(b"use shop")
+
+
+def wait_for_status(port, status):
+    wait_until(lambda: fetch_status(port, "/healthz") == status, f"the status {status}")
+
+
+def test_proxy_starts_without_the_names_and_follows_their_addresses(site):
+    with site.start_resolving_proxy() as (port, records):
+        wait_for_status(port, 503)
+        for address, status in (("127.0.0.1", 200), ("127.0.0.2", 503), ("127.0.0.1", 200)):
+            records[f"a.{DOMAIN}"] = address
+            wait_for_status(port, status)
+
+
+def test_proxy_uses_names_that_only_the_system_can_resolve(site):
+    with site.start_resolving_proxy(f"127.0.0.1 b.{DOMAIN}\n") as (port, _):
+        wait_for_status(port, 200)
+
+
+def test_reloaded_proxy_closes_the_connections_that_it_no_longer_checks(site):
+    require("haproxy")
+    line_port, http_port = free_ports(2)
+    path = site.configure_proxy(line_port, http_port)
+    path.write_text(re.sub(r"(hard-stop-after) \w+", r"\1 1s", path.read_text()))
+    with site.start(f"exec haproxy -db -f {path}") as proxy:
+        wait_for_status(http_port, 200)
+        with closing(LineClient(line_port, WAIT_S)) as client:
+            client.ask(b"watch shop.idle")
+            proxy.process.send_signal(signal.SIGUSR1)  # a reload sends this to the old process
+            proxy.wait()
+            with pytest.raises(Closed):
+                client.reserve()
+
+
+def test_proxy_verifies_the_name_of_the_node_and_not_the_host_header(site):
+    """Without `sni`, this fails with HAProxy 3.3 and later."""
+    site.use_proxy()
+    assert request(site, "GET", "/healthz", headers={"Host": "queue.example"})[0] == 200
 
 
 def test_proxy_ends_the_reserves_of_clients_that_disconnect(site):

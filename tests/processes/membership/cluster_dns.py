@@ -30,8 +30,8 @@ class _Query(DatagramRequestHandler):
 class ClusterDns(UDPServer):
     """Serves `records`, which are addresses by name. Names outside the cluster get SERVFAIL."""
 
-    def __init__(self, address):
-        super().__init__((address, dns.PORT), _Query)
+    def __init__(self, address, port=dns.PORT):
+        super().__init__((address, port), _Query)
         self.records = {}
         Thread(target=self.serve_forever, daemon=True).start()
 
