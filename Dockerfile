@@ -12,6 +12,7 @@ RUN command -v python3 \
 FROM runtime AS build
 WORKDIR /src
 COPY setup.py pyproject.toml README.md LICENSE ./
+COPY conf conf
 COPY docs docs
 COPY raftd raftd
 COPY twisted_plugins twisted_plugins

@@ -16,6 +16,9 @@ frameworks = {
     "taskiq": ["taskiq>=0.12.5"],
 }
 
+#: The packages whose files are outside the directory `raftd`.
+mapped_packages = {"raftd.conf": "conf", "raftd.docs": "docs", "twisted.plugins": "twisted_plugins"}
+
 setup(
     name="raftd",
     version=version,
@@ -41,14 +44,16 @@ setup(
         "Typing :: Typed",
     ],
     python_requires=">=3.11",
-    packages=[*find_packages(include=["raftd", "raftd.*"]), "raftd.docs", "twisted.plugins"],
+    packages=[*find_packages(include=["raftd", "raftd.*"]), *mapped_packages],
     package_data={
         "raftd": ["py.typed"],
         "raftd.lab.bench": ["layers.json"],
+        # Other subdirectories can hold the data and private keys of the examples.
+        "raftd.conf": ["*.yaml", "*.cfg", "kubernetes/*.*", "monitoring/*.*", "systemd/*.*"],
         "raftd.docs": ["*.md", "reference/*.md"],
         "raftd.web": ["page/*"],
     },
-    package_dir={"raftd.docs": "docs", "twisted.plugins": "twisted_plugins"},
+    package_dir=mapped_packages,
     # Without strict mode, an editable install silently omits the plugin.
     options={"editable_wheel": {"mode": "strict"}},
     install_requires=[

@@ -12,7 +12,7 @@ of the queue and no stored formats. The packages group the commands by topic:
 - `testing`: benchmarks, the simulator, fault tests and the demo
 - `support`: shared options, argument types and output, but no commands
 
-`docs.py` shows the manual.
+`docs.py` shows the manual, and `example.py` the example files.
 
 The rules:
 

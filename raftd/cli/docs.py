@@ -24,12 +24,16 @@ _MOVED_TO = {
 _FORMER_TITLES = {"queues": "jobs-policies-and-schedules"}
 
 
+def find_shipped_directory(name: str) -> Path:
+    """Return a directory that is installed in the package, or is next to it in a checkout."""
+    package = Path(raftd.__file__).parent
+    return package / name if (package / name).is_dir() else package.parent / name
+
+
 def find_pages() -> dict[str, Path]:
     """Return the files of the manual by page name."""
-    package = Path(raftd.__file__).parent
-    # In a checkout, the manual is next to the package.
-    directory = package / "docs" if (package / "docs").is_dir() else package.parent / "docs"
-    return {path.stem: path for path in sorted(directory.rglob("*.md"), key=lambda path: path.stem)}
+    paths = find_shipped_directory("docs").rglob("*.md")
+    return {path.stem: path for path in sorted(paths, key=lambda path: path.stem)}
 
 
 def make_anchor(title: str) -> str:

@@ -79,10 +79,10 @@ def find_examples(text: str) -> Iterator[Example]:
 
 def run_examples(steps: list[tuple[Example, Step]], directory: Path) -> None:
     """Run the examples in one shell, and check their exit statuses and their output."""
-    outputs, checkout = directory / "outputs", directory / "checkout"
+    outputs, start = directory / "outputs", directory / "start"  # a user of a wheel has no checkout
     outputs.mkdir()
-    shutil.copytree(ROOT / "conf", checkout / "conf", ignore=shutil.ignore_patterns("*data", "tls"))
-    shutil.copy(ROOT / "README.md", checkout)
+    start.mkdir()
+    shutil.copy(ROOT / "README.md", start)
     script = [(Path(__file__).parent / "prelude.sh").read_text()]
     for number, (example, step) in enumerate(steps):
         command = example.command
@@ -98,7 +98,7 @@ def run_examples(steps: list[tuple[Example, Step]], directory: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if "RAFTD_" not in name}
     result = subprocess.run(
         [*ISOLATED, "bash", "-c", "\n".join(script)],
-        cwd=checkout,
+        cwd=start,
         env=environment
         | {
             "HOME": str(directory),

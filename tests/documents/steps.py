@@ -64,7 +64,7 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/celery.md": {
         "pip install": _INSTALL,
-        "python docs/celery_example.py": Step(skip="tests/frameworks/test_celery.py runs it"),
+        "python celery_example.py": Step(skip="tests/frameworks/test_celery.py runs it"),
         "raftd tube set": _NODE,
     },
     "docs/console.md": {"printf": _NODE},
@@ -84,7 +84,7 @@ STEPS: dict[str, dict[str, Step]] = {
                 EDITOR=edit"""
         ),
         "tar c": _SERVER,
-        **dict.fromkeys(("useradd", "ln -s", "chown", "cp conf/systemd", "systemctl"), _SERVER),
+        **dict.fromkeys(("useradd", "ln -s", "chown", "for f in raftd.", "systemctl"), _SERVER),
         **dict.fromkeys(("apt-get install haproxy", "cp -r shop", "ln -s shop"), _PROXY),
         "python3 -m venv": _INSTALL,
         "rm -rf build": _INSTALL,
@@ -94,9 +94,8 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "raftd init operator --config /etc": Step(replace={"/etc/raftd": "."}),
         "docker": _DOCKER,
-        "raftd tls init --config conf/kubernetes": Step(before="cd ~/checkout"),
         "kubectl": _KUBERNETES,
-        "conf/kubernetes/rollout.sh": _KUBERNETES,
+        "sh kubernetes/rollout.sh": _KUBERNETES,
     },
     "docs/django.md": {
         "pip install": _INSTALL,
