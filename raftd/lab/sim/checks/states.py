@@ -84,12 +84,8 @@ def watch_apply(run: RunRecord, process: Process) -> None:
             f"node {process.node_id} applied entry {index} to a diverged state",
         )
         record.applied_index = index
-        if record.is_altered:
-            return apply(index, time_ms, data)
         steps, stored_bytes = machine.steps, machine.usage.stored_bytes
         effects = apply(index, time_ms, data)
-        check_memory(machine, stored_bytes, data)
-        check_access(run, machine, effects, process.node_id)
         steps = machine.steps - steps
         max_steps = (
             run.costs.entry
@@ -100,6 +96,10 @@ def watch_apply(run: RunRecord, process: Process) -> None:
             extra_steps = _steps_beyond_budget(run, decode_payload(data) if data else None)
             record.allowed_extra_steps += extra_steps
             max_steps += extra_steps
+        if record.is_altered:
+            return effects
+        check_memory(machine, stored_bytes, data)
+        check_access(run, machine, effects, process.node_id)
         require(
             machine.level < 2 or steps <= max_steps,
             "cost",
