@@ -15,6 +15,7 @@ from raftd.cli.cluster.scrub import scrub
 from raftd.cli.cluster.serve import serve
 from raftd.cli.cluster.status import status
 from raftd.cli.docs import docs
+from raftd.cli.example import example
 from raftd.cli.jobs.bury import bury
 from raftd.cli.jobs.cancel import cancel
 from raftd.cli.jobs.dead_letter import dead_letter
@@ -106,6 +107,7 @@ class _Main(click.Group):
         revoke,
         audit,
         docs,
+        example,
         bench,
         chaos,
         demo,

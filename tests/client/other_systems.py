@@ -68,7 +68,8 @@ PORTABLE = """put t a b; reserve t; release 4 --token 4; reserve t; bury 4 --tok
     tls client u -c new/raftd.yaml; tls revoke new/tls/node-1.pem -c new/raftd.yaml
     tls renew -c new/raftd.yaml; tls check -c new/raftd.yaml; init tester --out token; user add u
     user list; user whoami; user passwd u --password-file token; user quota u --jobs 1
-    token create u t; token revoke u t; grant u put t; revoke u put t; user remove u; audit"""
+    token create u t; token revoke u t; grant u put t; revoke u put t; user remove u; audit
+    example single.yaml"""
 #: Commands that a cluster with one node rejects.
 REJECTED = ("member add", "member promote", "member remove", "member replace", "leader", "transfer")
 
