@@ -92,7 +92,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
             + _MAX_OPERATION_COMMANDS * run.costs.command
             + _MAX_OPERATION_TUBES * run.costs.tube
         )
-        if steps > max_steps:
+        if steps > run.costs.entry:
             extra_steps = _steps_beyond_budget(run, decode_payload(data) if data else None)
             record.allowed_extra_steps += extra_steps
             max_steps += extra_steps
