@@ -32,6 +32,7 @@ USED = [
         ("_tempDataBuffer", "_tempDataLen", "dataBuffer", "offset", "writeSomeData"),
     ),
     ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
+    ("raftd.pki.handshake", "ssl:SSLObject", ("_sslobj",)),
     ("raftd.client.drivers.mailbox", "_thread:RLock", ("_is_owned",)),
     ("raftd.work.loop.own_tasks", "asyncio:tasks", ("_unregister_task",)),
     (

@@ -55,9 +55,13 @@ class TlsFiles(NamedTuple):
         """Describe an error that occurred while loading the files."""
         for path in filter(os.path.isfile, filter(None, self)):
             with suppress(OSError), open(path, "rb") as file:
-                # This matches both byte orders.
-                if "-----BEGIN".encode("utf-16-le") in file.read(1 << 20):
+                data = file.read(1 << 20)
+                if "-----BEGIN".encode("utf-16-le") in data:  # matches both byte orders
                     return f"{path}: the file is encoded in UTF-16: save it as UTF-8"
+                if b"BEGIN ENCRYPTED" in data or b"Proc-Type: 4,ENCRYPTED" in data:
+                    return (
+                        f"{path}: the key is encrypted: remove its passphrase with `openssl pkey`"
+                    )
         key = describe_file("key", self.key) if self.key is not None else None
         names = ", ".join(filter(None, (self.ca, self.certificate, key)))
         reason = describe_connection_error(error)

@@ -8,9 +8,11 @@ loads and verifies them. The connections themselves are in `raftd/server/tls`.
 Invariants:
 
 - A private key is written to a file that only its owner can read.
-- A node does not start with invalid files. If a reload fails, it keeps the previous certificates.
+- A node does not start with invalid files. It keeps its certificates if new files are invalid, or
+  fail a handshake that the current files pass.
 - Certificates and revocation lists can be replaced without a restart.
 
 Read `pem.py` for the files, `uris.py` for identities, `authority.py` for issuing, `revocations.py`
-for the matching of revoked certificates, and `certificate_loader.py` for TLS contexts.
+for the matching of revoked certificates, `handshake.py` for verification, and
+`certificate_loader.py` for TLS contexts.
 """

@@ -247,6 +247,27 @@ def read_revocation_lists(directory: Path) -> list[x509.CertificateRevocationLis
     return read_crls(path) if path.exists() else []
 
 
+def find_own_list(
+    directory: Path, authority: CertifiedKey
+) -> x509.CertificateRevocationList | None:
+    """Return the authority's list in crl.pem, or None. Raises RaftdError."""
+    lists = read_revocation_lists(directory)
+    return next((crl for crl in lists if crl.issuer == authority.certificate.subject), None)
+
+
+def update_revocation_list(
+    directory: Path, authority: CertifiedKey, certificates: Iterable[x509.Certificate] = ()
+) -> None:
+    """Renew the authority's list in crl.pem, and add `certificates` to it. Raises RaftdError."""
+    own = create_revocation_list(authority, certificates, find_own_list(directory, authority))
+    others = [  # of an authority that is being replaced
+        crl.public_bytes(Encoding.PEM)
+        for crl in read_revocation_lists(directory)
+        if crl.issuer != authority.certificate.subject
+    ]
+    write(directory / "crl.pem", b"".join([own, *others]))
+
+
 def has_signed(authority: CertifiedKey, certificate: x509.Certificate) -> bool:
     """Return whether the authority has signed the certificate."""
     try:
@@ -268,7 +289,8 @@ def reusable_key(directory: Path, name: str) -> ec.EllipticCurvePrivateKey | Non
     """Return the key in `name.key` if it can be reused, otherwise None.
 
     A key whose certificate has been revoked cannot be reused, because it may have been stolen.
-    Raises RaftdError.
+    The same applies if its authority is no longer in ca.pem, because the revocations of that
+    authority are unknown. Raises RaftdError.
     """
     path = directory / f"{name}.key"
     if not path.exists():
@@ -277,9 +299,10 @@ def reusable_key(directory: Path, name: str) -> ec.EllipticCurvePrivateKey | Non
     public_key, revocations = key.public_key(), Revocations(read_revocation_lists(directory))
     known_ids = [identify(certificate) for _, certificate in find_certificates(directory)]
     found = [known for known in known_ids if known.key_hash == key_hash(public_key)]
-    if revocations.includes_key(public_key) or any(known in revocations for known in found):
+    if revocations.includes_key(public_key) or revocations.includes_any(found):
         return None
-    return key
+    authorities = {ca.subject.public_bytes() for ca in read_certificates(directory / "ca.pem")}
+    return None if found and authorities.isdisjoint(known.issuer for known in found) else key
 
 
 def write(path: Path, data: bytes, is_secret: bool = False) -> None:

@@ -23,6 +23,13 @@ from twisted.logger import Logger
 from raftd.config import Tls
 from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
+from raftd.pki.handshake import (
+    EXPIRED,
+    REVOKED,
+    describe_verify_error,
+    find_handshake_problem,
+    find_issuers,
+)
 from raftd.pki.pem import read_certificates, read_crls, read_private_key
 from raftd.pki.revocations import CertificateId, Revocations, identify
 from raftd.pki.uris import is_node, node_uri
@@ -32,22 +39,9 @@ _PEM = serialization.Encoding.PEM
 _CIPHERS = "@SECLEVEL=2:ECDHE+AESGCM:ECDHE+CHACHA20"
 #: Maximum number of TLS 1.2 sessions that a context remembers. Each takes about 9 KiB.
 MAX_SESSIONS = 32
-_EXPIRED = 10
-_REVOKED = 23
-#: Messages for OpenSSL verification errors.
-_REASONS = {
-    3: "no revocation list found for the issuing CA",
-    8: "the revocation list has an invalid signature",
-    9: "the certificate is not yet valid",
-    _EXPIRED: "the certificate has expired",
-    12: "the revocation list has expired",
-    18: "the certificate is self-signed",
-    19: "the certificate is not signed by an authority in `ca`",
-    20: "the certificate is not signed by an authority in `ca`",
-    21: "the certificate is not signed by an authority in `ca`",
-    _REVOKED: "the certificate has been revoked",
-    26: "the certificate's extended key usage does not allow this purpose",
-}
+
+#: A certificate and the authorities above it.
+Chain = list[CertificateId]
 
 
 class Context(ssl.SSLContext):
@@ -55,7 +49,21 @@ class Context(ssl.SSLContext):
     verifies certificates in the same way in all versions of Python."""
 
     #: `Certificates._admit`, which must be called after each handshake with a remote certificate.
-    admit: Callable[[Any, x509.Certificate], str]
+    admit: Callable[[Any, x509.Certificate, Chain], str]
+
+    def __init__(self, protocol: int) -> None:
+        #: The chains of TLS 1.2 clients, because a resumed session has only the certificate.
+        self._chains: dict[CertificateId, Chain] = {}
+
+    def identify_chain(self, connection: ssl.SSLObject, certificate: x509.Certificate) -> Chain:
+        """Return the chain of the remote certificate after a handshake."""
+        identity = identify(certificate)
+        if connection.session_reused:
+            return self._chains.get(identity, [identity])
+        chain = [identity, *map(identify, find_issuers(connection))]
+        if connection.version() == "TLSv1.2":
+            self._chains[identity] = chain
+        return chain
 
 
 class Certificates:
@@ -65,8 +73,10 @@ class Certificates:
     expires: datetime
     #: The path of the file that expires first.
     expires_first: str
-    #: Whether this node's certificate is revoked. Other nodes then refuse its connections.
+    #: Whether this node's certificate or its authority is revoked. Other nodes then refuse it.
     is_revoked: bool
+    #: The names of the authorities whose certificates are refused for lack of a revocation list.
+    authorities_without_list: list[str]
     _peer_context: Context
     _client_context: Context
     _create_context: Callable[[bool, bool], Context]
@@ -78,9 +88,10 @@ class Certificates:
         self._node = node
         self._file_stats = self._stat_files()
         self._load()
+        self._reload_error = ""
         self._next_warning = datetime.now(UTC)
         #: The certificates of connected clients and peers, by `SecureTransport`.
-        self._peers: WeakKeyDictionary[Any, CertificateId] = WeakKeyDictionary()
+        self._peers: WeakKeyDictionary[Any, Chain] = WeakKeyDictionary()
 
     def check(self) -> None:
         """Reload changed files, and log a warning once a day if a certificate is revoked or expires
@@ -111,30 +122,38 @@ class Certificates:
 
     def reload(self, is_forced: bool = False) -> None:
         """Load the files if they have changed or `is_forced` is true. If they are invalid, keep the
-        current certificates."""
+        current certificates, and try again at the next call: a certificate may become valid."""
         file_stats = self._stat_files()
-        if file_stats == self._file_stats and not is_forced:
+        has_changed = is_forced or file_stats != self._file_stats
+        if not (has_changed or self._reload_error):
             return
         self._file_stats = file_stats
         try:
-            self._load()
+            self._load(must_work=not self.find_problem(self))
         except ConfigError as error:
-            self._log.error(
-                "cannot load the changed certificates, still using the old ones: {error}",
-                error=error,
-            )
+            if has_changed or str(error) != self._reload_error:
+                self._log.error(
+                    "cannot load the changed certificates, still using the old ones: {error}",
+                    error=error,
+                )
+            self._reload_error = str(error)
             return
+        self._reload_error = ""
         self._log.info(
             "loaded new certificates, valid until {expires}", expires=f"{self.expires:%Y-%m-%d}"
         )
         self._close_revoked()
 
+    def find_problem(self, peer: Certificates) -> str:
+        """Return the reason why this node cannot connect to `peer`, which can be itself, or ""."""
+        return find_handshake_problem(self._dial_context, peer._peer_context)
+
     def _close_revoked(self) -> None:
         """Close connections whose certificates have been revoked since the handshake."""
         revoked = [
             transport
-            for transport, certificate in self._peers.items()
-            if certificate in self._revocations and transport.connected
+            for transport, chain in self._peers.items()
+            if self._revocations.includes_any(chain) and transport.connected
         ]
         for transport in revoked:
             transport.abortConnection()
@@ -179,15 +198,16 @@ class Certificates:
                 stats[path] = stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size, stat.st_ino
         return stats
 
-    def _load(self) -> None:
+    def _load(self, must_work: bool = False) -> None:
+        """Load the files. With `must_work`, they must also pass a handshake with themselves."""
         try:
-            self._read_all()
+            self._read_all(must_work)
         except ConfigError:
             raise
         except Exception as error:  # OpenSSL and cryptography have no common base exception
             raise ConfigError(f"{self._files.certificate}: invalid certificate: {error}") from None
 
-    def _read_all(self) -> None:
+    def _read_all(self, must_work: bool) -> None:
         files = self._files
         authorities = read_certificates(files.ca)
         leaf, *intermediates = read_certificates(files.certificate)
@@ -239,32 +259,47 @@ class Certificates:
             (crl.next_update_utc, str(files.crl)) for crl in revoked if crl.next_update_utc
         ]
         revocations = Revocations(revoked)
-        is_revoked = identify(leaf) in revocations
-        contexts = context(True, True), context(False, True), context(True, files.verify_clients)
+        issuers = {certificate.issuer for certificate in (leaf, *intermediates)}
+        chain = [leaf, *intermediates, *(ca for ca in authorities if ca.subject in issuers)]
+        is_revoked = revocations.includes_any(map(identify, chain))
+        peer, dial = context(True, True), context(False, True)
+        # A list must take effect even if it revokes this node.
+        if must_work and not is_revoked and (problem := find_handshake_problem(dial, peer)):
+            raise ConfigError(f"{files.certificate}: {problem}")
+        contexts = peer, dial, context(True, files.verify_clients)
+        unlisted = _find_authorities_without_list(authorities, intermediates, revoked)
         # Assign the attributes last, so that an error leaves the previous certificates in use.
         self._peer_context, self._dial_context, self._client_context = contexts
         self._create_context = context
         self._revocations, self.is_revoked = revocations, is_revoked
+        self.authorities_without_list = unlisted
         self.expires, self.expires_first = min(expirations)
 
-    def _admit(self, transport: Any, certificate: x509.Certificate) -> str:
+    def _admit(self, transport: Any, certificate: x509.Certificate, chain: Chain) -> str:
         """Track a connection whose certificate OpenSSL has accepted, or return why it is refused.
 
         OpenSSL does not know about revoked keys or lists loaded during the handshake, and does not
-        verify the certificate of a resumed session.
+        verify the certificate of a resumed session. It can check intermediate authorities, but then
+        requires a list from every authority above them.
         """
-        identity = identify(certificate)
-        if identity in self._revocations:
-            return _REASONS[_REVOKED]
+        if self._revocations.includes_any(chain):
+            return describe_verify_error(REVOKED)
         if certificate.not_valid_after_utc < datetime.now(UTC):
-            return _REASONS[_EXPIRED]
-        self._peers[transport] = identity
+            return describe_verify_error(EXPIRED)
+        self._peers[transport] = chain
         return ""
 
 
-def describe_verify_error(number: int) -> str:
-    """Return the message for an OpenSSL verification error."""
-    return _REASONS.get(number, f"X.509 error {number}")
+def _find_authorities_without_list(
+    authorities: list[x509.Certificate],
+    intermediates: list[x509.Certificate],
+    lists: list[x509.CertificateRevocationList],
+) -> list[str]:
+    """Return the names of the authorities that need a list. If there are lists, every authority
+    needs one, unless it issues certificates through an intermediate authority."""
+    exempt = {crl.issuer for crl in lists}
+    exempt |= {ca.issuer for ca in (*authorities, *intermediates) if ca.issuer != ca.subject}
+    return [ca.subject.rfc4514_string() for ca in authorities if lists and ca.subject not in exempt]
 
 
 @contextmanager

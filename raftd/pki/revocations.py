@@ -68,6 +68,10 @@ class Revocations:
         issuer, serial, digest = certificate
         return digest in self._key_hashes or (issuer, serial) in self._serials
 
+    def includes_any(self, certificates: Iterable[CertificateId]) -> bool:
+        """Return whether any of the certificates has been revoked."""
+        return any(certificate in self for certificate in certificates)
+
     def includes_key(self, key: PublicKeyTypes) -> bool:
         """Return whether a certificate with this key has been revoked."""
         return key_hash(key) in self._key_hashes

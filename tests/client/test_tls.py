@@ -13,6 +13,11 @@ from urllib.parse import urlencode
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+)
 from twisted.internet._resolver import GAIResolver
 from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.protocol import Factory, Protocol
@@ -23,7 +28,7 @@ from raftd.client.drivers.twisted import build_tls_wrapper
 from raftd.client.tls import SecureSocket, TlsFiles, parse_tls_files, tunnel
 from raftd.client.url import parse_addresses
 from raftd.lab.secure_cluster import SecureCluster
-from raftd.pki.authority import new_authority, new_client, new_node, save
+from raftd.pki.authority import new_authority, new_client, new_node, read_key, save
 from raftd.testing.local_cluster import wait_for
 from raftd.wire.client import Members, MembersRequest
 from tests.client.variants import VARIANTS
@@ -220,3 +225,13 @@ def test_absolute_host_name_matches_the_certificate(tmp_path, monkeypatch):
                 assert queue.put("absolute", "a")
         with AdminConnection(("localhost.", port), 10, cluster.tls) as connection:
             assert isinstance(connection.send_request(MembersRequest(1)).reply, Members)
+
+
+@pytest.mark.parametrize("load", [TlsFiles.context, build_tls_wrapper])
+@pytest.mark.parametrize("form", [PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL])
+def test_error_for_an_encrypted_key_names_the_passphrase(directory, tmp_path, load, form):
+    key, encryption = read_key(directory / "me.key"), BestAvailableEncryption(b"secret")
+    (tmp_path / "me.key").write_bytes(key.private_bytes(Encoding.PEM, form, encryption))
+    files = TlsFiles(f"{directory}/ca.pem", f"{directory}/me.pem", f"{tmp_path}/me.key")
+    with pytest.raises(ValueError, match=r"me\.key: the key is encrypted: remove its passphrase"):
+        load(files)

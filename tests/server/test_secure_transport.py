@@ -10,16 +10,29 @@ from random import Random
 
 import pytest
 from twisted.internet.error import ConnectionDone, ConnectionLost
+from twisted.internet.interfaces import IHalfCloseableProtocol
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.protocols.policies import WrappingFactory
+from zope.interface import implementer
 
-from raftd.config import Tls
+from raftd.config import Tls, TlsMode
 from raftd.pki import certificate_loader as certificates_module
-from raftd.pki.authority import new_authority, new_client, new_node, save
+from raftd.pki.authority import (
+    create_revocation_list,
+    new_authority,
+    new_client,
+    new_node,
+    save,
+    write,
+)
 from raftd.pki.certificate_loader import MAX_SESSIONS, Certificates
+from raftd.server.connection import MAX_PENDING_REQUESTS
+from raftd.server.line import LineServerFactory
 from raftd.server.runtime.sockets import unsent
+from raftd.server.tls.listener import SecureListener
 from raftd.server.tls.transport import SecureTransport
-from tests.server.harness import MemoryTransport
+from tests.pki.harness import append, new_hierarchy
+from tests.server.harness import Listeners, MemoryTransport
 
 
 class End(Protocol):
@@ -185,3 +198,94 @@ def test_session_does_not_outlive_its_certificate(load, tmp_path, monkeypatch):
         "the certificate has expired",
         None,
     )
+
+
+class LineConnection:
+    """A TLS client and a node's line protocol."""
+
+    def __init__(self, certificates):
+        listeners = Listeners()
+        self.cluster, limiter = listeners.cluster, listeners.limiter[1]
+        clock = self.cluster.scheduler
+        factory = LineServerFactory(clock, limiter, listeners.context[1])
+        factory.node = self.cluster[1]
+        context = certificates.client_context
+        listener = SecureListener("line", factory, context, TlsMode.REQUIRED, clock, limiter)
+        self.client, self.wire = End(certificates.dial_context()), MemoryTransport()
+        self.wire.protocol = listener.buildProtocol(None)
+        self.wire.protocol.makeConnection(self.wire)
+        self.run()
+
+    def run(self):
+        for _ in range(10):
+            if data := self.client.take():
+                self.wire.protocol.dataReceived(data)
+            self.cluster.run(50)
+            self.client.tls.dataReceived(self.wire.value())
+            self.wire.clear()
+
+
+@pytest.mark.parametrize("puts", [1, 2 * MAX_PENDING_REQUESTS + 1])
+def test_commands_that_arrive_with_the_closing_alert_are_answered(load, puts):
+    connection = LineConnection(load())
+    connection.client.tls.write(b"put 0 0 60 1\r\nx\r\n" * puts + b"watch a\r\nignore default\r\n")
+    connection.client.tls.write(b"reserve\r\n")
+    connection.client.tls.loseConnection()
+    connection.run()
+    assert connection.client.data.count(b"INSERTED") == puts
+    assert connection.client.data.endswith(b"TIMED_OUT\r\n")
+    assert connection.wire.disconnecting
+
+
+@implementer(IHalfCloseableProtocol)
+class HalfCloseableEnd(End):
+    def readConnectionLost(self):
+        self.data += b"<end>"
+
+    def writeConnectionLost(self):
+        raise AssertionError("this side is never half-closed")
+
+
+def test_paused_protocol_learns_of_the_close_when_it_resumes(load):
+    """A connection that waits for a login would otherwise close before its later commands."""
+    certificates = load()
+    client, server = End(certificates.dial_context()), HalfCloseableEnd(certificates.peer_context())
+    exchange(client, server)
+    server.tls.pauseProducing()
+    client.tls.write(b"last")
+    client.tls.loseConnection()
+    exchange(client, server)
+    assert server.data == b"last"
+    server.tls.resumeProducing()
+    server.tls.resumeProducing()
+    assert (server.data, server.wire.disconnecting) == (b"last<end>", False)
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+@pytest.mark.parametrize("place", ["client.pem", "ca.pem"])
+def test_clients_of_a_revoked_intermediate_authority_are_refused(tmp_path, version, place):
+    root, intermediate = new_hierarchy()
+    save(tmp_path, "ca", root)
+    save(tmp_path, "node", new_node(root, "t", 1, ["here"], 9))
+    save(tmp_path, "client", new_client(intermediate, "t", "me", 9))
+    append(tmp_path / place, intermediate.pem)
+
+    def revoke(*revoked):
+        lists = (
+            create_revocation_list(root, revoked, None),
+            create_revocation_list(intermediate, [], None),
+        )
+        write(tmp_path / "crl.pem", b"".join(lists))
+
+    revoke()
+    files = Tls("ca.pem", "node.pem", "node.key", "crl.pem").resolve_paths(str(tmp_path))
+    certificates, context = Certificates(files, "t", 1), create_client_context(tmp_path, version)
+    first, server = shake_hands(context, certificates)
+    second, resumed = shake_hands(context, certificates, first.session)
+    assert second.session_reused == (version is ssl.TLSVersion.TLSv1_2)
+    assert None not in (server.tls.certificate, resumed.tls.certificate)
+    revoke(intermediate.certificate)
+    certificates.check()
+    _, refused = shake_hands(context, certificates)
+    assert refused.tls.verify_error == "the certificate has been revoked"
+    assert (server.wire.aborted, resumed.wire.aborted) == (True, True)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import shlex
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from itertools import combinations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,8 +23,9 @@ from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 
 if TYPE_CHECKING:
-    from raftd.config import Config
+    from raftd.config import Config, Tls
     from raftd.pki.authority import CertifiedKey
+    from raftd.pki.certificate_loader import Certificates
 
 _DAYS = click.option(
     "--days",
@@ -144,7 +146,8 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
     generated and must also be copied. Nodes reload changed files within seconds, without dropping
     connections.
 
-    A client certificate is renewed if it is in the directory with its key and is not revoked.
+    A client certificate is renewed if it is in the directory with its key and is not revoked. The
+    revocation list is renewed if it would expire before the new certificates.
     """
     from raftd.config import load
     from raftd.pki.authority import (
@@ -187,6 +190,18 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
             signed = new_client(authority, loaded.cluster, user, days, key)
             save(directory, path.stem, signed)
             _print_expiry(directory, path.stem, signed)
+    _renew_revocation_list(directory, authority, max(days, CERTIFICATE_WARNING_DAYS))
+
+
+def _renew_revocation_list(directory: Path, authority: CertifiedKey, days: int) -> None:
+    """Renew the authority's list if it expires within `days`."""
+    from raftd.pki.authority import find_own_list, update_revocation_list
+
+    crl = find_own_list(directory, authority)
+    expires = crl.next_update_utc if crl is not None else None
+    if expires is not None and expires < datetime.now(UTC) + timedelta(days=days):
+        update_revocation_list(directory, authority)
+        click.echo(f"{directory}/crl.pem was renewed: copy it to all nodes")
 
 
 def _find_hosts(config: Config, node: int) -> list[str]:
@@ -234,7 +249,8 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
     authority = read_authority(directory)
     key = reusable_key(directory, user) if renew else None
     if renew and key is None:
-        click.echo(f"generated a new {key_path} because the old key was revoked", err=True)
+        reason = "the old key was revoked, or its authority was replaced"
+        click.echo(f"generated a new {key_path} because {reason}", err=True)
     loaded = load(config)
     save(directory, user, new_client(authority, loaded.cluster, user, days, key))
     click.echo(_find_url(loaded, directory, user))
@@ -257,9 +273,7 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
     Copy the list to each node afterwards. All other certificates with the same keys are revoked
     too, such as those issued before a renewal.
     """
-    from cryptography.hazmat.primitives.serialization import Encoding
-
-    from raftd.pki.authority import create_revocation_list, has_signed, read_revocation_lists, write
+    from raftd.pki.authority import has_signed, update_revocation_list
     from raftd.pki.pem import read_certificates
 
     directory = _find_directory(directory, config)
@@ -272,19 +286,13 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
             raise CommandRefused(
                 f"{path} was not signed by the CA in {directory}. Nothing was changed"
             )
-    crl_path, previous_crl = directory / "crl.pem", None
+    crl_path = directory / "crl.pem"
     if not crl_path.exists():
         click.echo(
             f"{crl_path} not found: creating a new list without any earlier revocations",
             err=True,
         )
-    other_crls = b""
-    for crl in read_revocation_lists(directory):
-        if crl.issuer == authority.certificate.subject:
-            previous_crl = crl
-        else:  # the list of an authority that is being replaced
-            other_crls += crl.public_bytes(Encoding.PEM)
-    write(crl_path, create_revocation_list(authority, to_revoke, previous_crl) + other_crls)
+    update_revocation_list(directory, authority, to_revoke)
     click.echo(f"Copy {crl_path} to the configured `tls.crl` path on each node")
 
 
@@ -299,7 +307,8 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
 def check(config: str, warn: int) -> None:
     """Check the certificates of the nodes whose keys are on this machine.
 
-    Client certificates in the same directory are listed if they are revoked or expire soon.
+    Each node performs a handshake in memory with itself and with the others. Client certificates in
+    the same directory are listed if they are revoked or expire soon.
 
     Exit with status 1 if a certificate is invalid or expires soon, or if a node certificate is
     revoked.
@@ -321,31 +330,27 @@ def check(config: str, warn: int) -> None:
     nodes = [node for node in loaded.nodes if Path(loaded.tls.for_node(node).key).exists()]
     if not nodes:
         raise CommandRefused(f"this machine has no node key: {loaded.tls.key} does not exist")
+    usable: dict[int, Certificates] = {}
     for node in nodes:
         files = loaded.tls.for_node(node)
         try:
             certificates = Certificates(files, loaded.cluster, node)
+            _check_usable(certificates, files)
         except ConfigError as error:
             click.echo(f"node {node}: {error}")
             is_ok = False
             continue
-        if certificates.is_revoked:
-            click.echo(f"node {node}: {files.certificate} is revoked: renew it")
+        usable[node] = certificates
+        days = (certificates.expires - datetime.now(UTC)).days
+        text = f"node {node}: valid until {certificates.expires:%Y-%m-%d %H:%M} UTC"
+        if days < warn:
+            text += f" (expires in {days} days): renew {certificates.expires_first}"
             is_ok = False
-            continue
-        expires = certificates.expires
-        days = (expires - datetime.now(UTC)).days
-        if days < 0:
-            click.echo(
-                f"node {node}: {certificates.expires_first} expired at "
-                f"{expires:%Y-%m-%d %H:%M} UTC: renew it"
-            )
-        else:
-            text = f"node {node}: valid until {expires:%Y-%m-%d %H:%M} UTC"
-            if days < warn:
-                text += f" (expires in {days} days): renew {certificates.expires_first}"
-            click.echo(text)
-        is_ok = is_ok and days >= warn
+        click.echo(text)
+    for node, peer in combinations(usable, 2):
+        if problem := usable[node].find_problem(usable[peer]):
+            click.echo(f"nodes {node} and {peer} cannot connect: {problem}")
+            is_ok = False
     revocations = Revocations([])
     if loaded.tls.crl is None:
         click.echo("`tls.crl` is not set: nodes will accept revoked certificates")
@@ -365,6 +370,19 @@ def check(config: str, warn: int) -> None:
             click.echo(f"{path} expires at {expires:%Y-%m-%d %H:%M} UTC: renew or delete it")
             is_ok = False
     raise SystemExit(0 if is_ok else 1)
+
+
+def _check_usable(certificates: Certificates, files: Tls) -> None:
+    """Raise ConfigError if nodes with these files would refuse each other or an authority."""
+    if certificates.is_revoked:
+        raise ConfigError(f"{files.certificate} is revoked: renew it")
+    if certificates.remaining_s < 0:
+        expired = f"{certificates.expires:%Y-%m-%d %H:%M} UTC"
+        raise ConfigError(f"{certificates.expires_first} expired at {expired}: renew it")
+    if problem := certificates.find_problem(certificates):
+        raise ConfigError(f"nodes refuse {files.certificate}: {problem}")
+    if names := "; ".join(certificates.authorities_without_list):
+        raise ConfigError(f"{files.crl} needs a revocation list from each authority: add {names}")
 
 
 def _find_directory(directory: Path | None, config: str) -> Path:

@@ -13,13 +13,15 @@ from contextlib import suppress
 from typing import Any
 
 from cryptography import x509
-from twisted.internet.interfaces import IHandshakeListener
+from twisted.internet.interfaces import IHalfCloseableProtocol, IHandshakeListener
 from twisted.internet.main import CONNECTION_LOST
 from twisted.internet.protocol import connectionDone
 from twisted.protocols.policies import ProtocolWrapper, WrappingFactory
 from twisted.python.failure import Failure
+from zope.interface import alsoProvides
 
-from raftd.pki.certificate_loader import Context, describe_verify_error, find_common_name, find_uris
+from raftd.pki.certificate_loader import Context, find_common_name, find_uris
+from raftd.pki.handshake import describe_verify_error
 from raftd.server.runtime.sockets import unsent
 
 #: The maximum plain text size of a TLS record.
@@ -44,7 +46,11 @@ _MESSAGES |= {name.replace("sslv3", "ssl/tls"): text for name, text in _MESSAGES
 
 
 class SecureTransport(ProtocolWrapper):
-    """A TLS connection. The wrapped protocol receives data only from a trusted remote side."""
+    """A TLS connection. The wrapped protocol receives data only from a trusted remote side.
+
+    The remote side can close with an alert or by closing its socket. As with TCP, a protocol that
+    provides `IHalfCloseableProtocol` learns of this after all data, and can still write.
+    """
 
     transport: Any
     wrappedProtocol: Any
@@ -58,6 +64,8 @@ class SecureTransport(ProtocolWrapper):
     _is_established = False  # the handshake has succeeded
     _is_closing = False  # the closing alert has been sent
     _has_ended = False  # nothing more is read or written
+    _is_remote_closed = False  # the remote side has closed, but this side can still write
+    _is_paused = False  # the protocol does not read
     _has_producer = False
     _reason: Failure | None = None
 
@@ -75,7 +83,7 @@ class SecureTransport(ProtocolWrapper):
         self.dataReceived(b"")  # a client starts the handshake
 
     def dataReceived(self, data: bytes) -> None:
-        if self._has_ended:
+        if self._has_ended or self._is_remote_closed:
             return
         self._incoming.write(data)
         was_established, is_closed, error = self._is_established, False, None
@@ -104,10 +112,31 @@ class SecureTransport(ProtocolWrapper):
         if error is not None:
             self._end(error)
         elif is_closed:
+            self.readConnectionLost()
+
+    def readConnectionLost(self) -> None:
+        """Handle the end of the remote side's data."""
+        if self._is_closing or not IHalfCloseableProtocol.providedBy(self):
             # The response to a close is not application data, and often cannot be sent.
             self.unsent_at_close = unsent(self)
             self._send_closing_alert()
             self._end()
+        elif not (self._has_ended or self._is_remote_closed):
+            self._is_remote_closed = True
+            self.transport.pauseProducing()
+            if not self._is_paused:
+                self.wrappedProtocol.readConnectionLost()
+
+    def pauseProducing(self) -> None:
+        self._is_paused = True
+        self.transport.pauseProducing()
+
+    def resumeProducing(self) -> None:
+        was_paused, self._is_paused = self._is_paused, False
+        if not self._is_remote_closed:
+            self.transport.resumeProducing()
+        elif was_paused:
+            self.wrappedProtocol.readConnectionLost()
 
     def _shake_hands(self) -> None:
         """Continue the handshake. Raises SSLWantReadError until it is complete."""
@@ -119,7 +148,8 @@ class SecureTransport(ProtocolWrapper):
         if encoded := self._tls.getpeercert(binary_form=True):
             try:
                 certificate = x509.load_der_x509_certificate(encoded)
-                self.verify_error = self._context.admit(self, certificate)
+                chain = self._context.identify_chain(self._tls, certificate)
+                self.verify_error = self._context.admit(self, certificate, chain)
             except (ValueError, x509.InvalidVersion):  # OpenSSL is more tolerant
                 self.verify_error = "the certificate is malformed"
             if self.verify_error:
@@ -133,6 +163,8 @@ class SecureTransport(ProtocolWrapper):
         self.writeSequence(early_data)
         if IHandshakeListener.providedBy(self.wrappedProtocol):
             self.wrappedProtocol.handshakeCompleted()
+        if IHalfCloseableProtocol.providedBy(self.wrappedProtocol):
+            alsoProvides(self, IHalfCloseableProtocol)
         self._close_if_requested()
 
     def encrypt(self, data: bytes) -> bytes:
@@ -191,6 +223,8 @@ class SecureTransport(ProtocolWrapper):
     def _close_if_requested(self) -> None:
         if self.disconnecting and self._is_established and not self._has_producer:
             self._send_closing_alert()
+            if self._is_remote_closed:
+                self._end()
 
     def _send_closing_alert(self) -> None:
         if self._is_closing or self._has_ended:

@@ -16,10 +16,19 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftd.cli.main import main
+from raftd.cli.security.client_files import read_authority
 from raftd.client.tls import parse_tls_files
-from raftd.pki.authority import CertifiedKey, new_authority, new_node, read_key, save
+from raftd.pki.authority import (
+    CertifiedKey,
+    create_revocation_list,
+    new_authority,
+    new_node,
+    read_key,
+    save,
+)
 from raftd.pki.certificate_loader import find_uris
 from raftd.pki.pem import read_certificates, read_crls
+from tests.pki.harness import append, new_hierarchy, reissue
 
 # Removed functions of pyOpenSSL or cryptography would break TLS with a later version.
 pytestmark = pytest.mark.filterwarnings("error::DeprecationWarning")
@@ -372,3 +381,86 @@ def test_printed_urls_have_the_addresses_of_the_configuration(directory):
     start = "raftds://127.0.0.1:9,queue.example:9?ca="
     assert f"{start}{directory}/tls/ca.pem&" in run_tls("init -c c.yaml").stderr
     assert run_tls("client shop -c c.yaml").stdout.startswith(f"{start}tls/ca.pem&")
+
+
+@pytest.fixture
+def intermediate(directory):
+    """Create working files in which an intermediate authority has issued the certificates."""
+    (directory / "c.yaml").write_text(CONFIG + TLS)
+    (tls := directory / "tls").mkdir()
+    root, intermediate = new_hierarchy()
+    save(tls, "ca", root)
+    (tls / "crl.pem").write_bytes(create_revocation_list(intermediate, [], None))
+    for node in (1, 2):
+        save(tls, f"node-{node}", new_node(intermediate, "demo", node, [], 99))
+        append(tls / f"node-{node}.pem", intermediate.pem)
+    assert run_tls("check -c c.yaml").exit_code == 0
+    return intermediate
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("another authority", "not signed by an authority in `ca`"),
+        ("no intermediate", "lacks an intermediate certificate"),
+        ("server only", "extended key usage"),
+        ("no list", "no revocation list found"),
+        ("no list of a second authority", "needs a revocation list from each authority"),
+        ("revoked intermediate", "node-2.pem is revoked"),
+    ],
+)
+def test_check_finds_files_that_nodes_refuse(directory, intermediate, fault, message):
+    tls, other = directory / "tls", new_authority("demo", 99)
+    node, root = new_node(intermediate, "demo", 2, [], 99), read_authority(tls)
+    match fault:
+        case "another authority":
+            save(tls, "node-2", new_node(other, "demo", 2, [], 99))
+        case "no intermediate":
+            save(tls, "node-2", node)
+        case "server only":
+            usage = x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.SERVER_AUTH])
+            save(tls, "node-2", reissue(node, intermediate, usage))
+            append(tls / "node-2.pem", intermediate.pem)
+        case "no list":
+            (tls / "crl.pem").write_bytes(create_revocation_list(root, [], None))
+        case "no list of a second authority":
+            append(tls / "ca.pem", other.pem)
+        case "revoked intermediate":
+            append(tls / "crl.pem", create_revocation_list(root, [intermediate.certificate], None))
+    result = run_tls("check -c c.yaml")
+    assert result.exit_code == 1
+    assert message in result.output.splitlines()[1]
+
+
+def test_check_finds_nodes_that_trust_different_authorities(directory):
+    for node in (1, 2):
+        run_tls(f"init -c c.yaml -d tls{node}")
+    settings = "{ca: 'D/ca.pem', certificate: 'D/node-{node}.pem', key: 'D/node-{node}.key'}"
+    (directory / "c.yaml").write_text(f"{CONFIG}tls: {settings.replace('D', 'tls{node}')}")
+    result = run_tls("check -c c.yaml")
+    assert (result.exit_code, "nodes 1 and 2 cannot connect" in result.output) == (1, True)
+
+
+def test_renew_renews_an_expiring_list_with_its_entries(directory, monkeypatch):
+    run_tls("init -c c.yaml")
+    (directory / "c.yaml").write_text(CONFIG + TLS)
+    with monkeypatch.context() as patched:
+        patched.setattr("raftd.pki.authority._CRL_VALIDITY", timedelta(days=5))
+        run_tls("revoke tls/operator.pem -c c.yaml")
+    assert f"renew {directory}/tls/crl.pem" in run_tls("check -c c.yaml").output
+    renewed = run_tls("renew -c c.yaml")
+    result = run_tls("check -c c.yaml")
+    assert (result.exit_code, "operator.pem is revoked" in result.output) == (0, True)
+    assert "tls/crl.pem was renewed" in renewed.output
+
+
+def test_revoked_key_is_not_reused_after_its_authority_was_replaced(directory):
+    run_tls("init -c c.yaml")
+    run_tls("revoke tls/operator.pem -c c.yaml")
+    stolen = read_key_file(directory / "tls/operator")
+    run_tls("init -c c.yaml -d new")
+    for name in ("ca.pem", "ca.key", "crl.pem"):
+        shutil.copy(directory / "new" / name, directory / "tls")
+    assert "operator" not in run_tls("renew -c c.yaml").output
+    assert run_tls("client operator --renew -c c.yaml").exit_code == 0
+    assert read_key_file(directory / "tls/operator") != stolen

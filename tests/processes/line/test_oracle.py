@@ -1,8 +1,9 @@
 """The line protocol compared with a real beanstalkd: both get the same bytes and must send the same
-replies.
+replies. raftd is reached directly, over TLS, and through HAProxy with the shipped configuration.
 
 Job ids are mapped in order of appearance, and values that depend on time or the machine are masked.
-ORACLE_STREAMS and ORACLE_START select the random streams (2,000 for a release).
+ORACLE_STREAMS and ORACLE_START select the random streams (2,000 for a release). TLS and the proxy
+do not interpret commands, so they get a twentieth of the streams.
 """
 
 from __future__ import annotations
@@ -12,13 +13,18 @@ import random
 import re
 import shutil
 import socket
+import ssl
 import subprocess
+from contextlib import ExitStack, suppress
 
 import pytest
 
+from raftd.client.tls import TlsFiles
 from raftd.testing.local_cluster import free_ports, wait_for
+from tests.languages.harness import Deployment
 from tests.processes.daemon.harness import try_connect
 from tests.processes.harness import LineClient, ProcessCluster
+from tests.processes.secure import SecureCluster
 
 BEANSTALKD = shutil.which("beanstalkd")
 START = int(os.environ.get("ORACLE_START", "1"))
@@ -39,14 +45,53 @@ pytestmark = pytest.mark.skipif(
 class Server:
     """One of the two servers, with its connections and its job ids for a stream."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, tls: TlsFiles | None = None) -> None:
         self.port = port
+        self.tls = tls
         self.connections: dict[int, LineClient] = {}
         self.ids: list[int] = []
 
+    def connect(self) -> LineClient:
+        return LineClient(self.port, tls=self.tls)
+
+    def send_and_close(self, data: bytes, has_alert: bool, reads: bool = True) -> bytes:
+        """Send the data on a new connection, and close it without waiting for a reply.
+
+        With `reads`, close only this side, and return the replies. With `has_alert`, TLS sends its
+        closing alert in the same segment as the data.
+        """
+        incoming, outgoing, tls = ssl.MemoryBIO(), ssl.MemoryBIO(), None
+        with socket.create_connection(("127.0.0.1", self.port), timeout=10) as client:
+            if self.tls is not None:
+                tls = self.tls.context().wrap_bio(incoming, outgoing, server_hostname="localhost")
+                while not tls.version():
+                    try:
+                        tls.do_handshake()
+                    except ssl.SSLWantReadError:
+                        client.sendall(outgoing.read())
+                        incoming.write(client.recv(1 << 16))
+                tls.write(data)
+                if has_alert:
+                    with suppress(ssl.SSLWantReadError):
+                        tls.unwrap()
+                data = outgoing.read()
+            client.sendall(data)
+            if not reads:
+                return b""
+            client.shutdown(socket.SHUT_WR)
+            received = b"".join(iter(lambda: client.recv(4096), b""))
+        if tls is None:
+            return received
+        incoming.write(received)
+        received = b""
+        with suppress(ssl.SSLZeroReturnError):
+            while part := tls.read():
+                received += part
+        return received
+
     def connection(self, number: int) -> LineClient:
         if number not in self.connections:
-            self.connections[number] = LineClient(self.port)
+            self.connections[number] = self.connect()
         return self.connections[number]
 
     def close(self) -> None:
@@ -99,21 +144,33 @@ def servers(running_servers):
     clean_up(running_servers)
 
 
-@pytest.fixture(scope="module")
-def running_servers(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("oracle")
-    (port,) = free_ports(1)
-    beanstalkd = subprocess.Popen(
-        [BEANSTALKD, "-l", "127.0.0.1", "-p", str(port)], stderr=subprocess.DEVNULL
+def start_raftd(route: str, directory, stack: ExitStack) -> Server:
+    if route == "proxy":
+        site = Deployment(directory, stack)
+        site.run("raftd grant shop put,work,read,manage '*'")
+        site.queue.close()
+        site.use_proxy()
+        return Server(site.line_port)
+    cluster = stack.enter_context(
+        (SecureCluster if route == "tls" else ProcessCluster)(directory, 1)
     )
-    try:
-        with ProcessCluster(directory, 1) as cluster:
-            wait_for(lambda: try_connect(port), description="beanstalkd").close()
-            cluster.client(1).close()
-            yield Server(port), Server(cluster.addresses[1]["line"])
-    finally:
-        beanstalkd.kill()
-        beanstalkd.wait()
+    cluster.client(1).close()
+    return Server(cluster.addresses[1]["line"], cluster.tls)
+
+
+@pytest.fixture(
+    scope="module",
+    params=["plain", *(pytest.param(name, marks=pytest.mark.load) for name in ("tls", "proxy"))],
+)
+def running_servers(request, tmp_path_factory):
+    (port,) = free_ports(1)
+    command = [BEANSTALKD, "-l", "127.0.0.1", "-p", str(port)]
+    with ExitStack() as stack:
+        beanstalkd = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
+        stack.callback(beanstalkd.kill)
+        raftd = start_raftd(request.param, tmp_path_factory.mktemp("oracle"), stack)
+        wait_for(lambda: try_connect(port), description="beanstalkd").close()
+        yield Server(port), raftd
 
 
 def request_both(servers, number: int, text: bytes) -> bytes:
@@ -131,7 +188,7 @@ def clean_up(servers) -> None:
             lambda server=server: _get_stats(server)["current-connections"] == "1",
             description="the end of the connections",
         )
-        cleaner = LineClient(server.port)
+        cleaner = server.connect()
         for id in server.ids:
             cleaner.ask(b"delete %d" % id)
         cleaner.close()
@@ -143,7 +200,7 @@ def clean_up(servers) -> None:
 
 
 def _get_stats(server: Server) -> dict[str, str]:
-    client = LineClient(server.port)
+    client = server.connect()
     try:
         return client.stats()
     finally:
@@ -374,17 +431,14 @@ def _get_tube_stats(client: LineClient) -> bytes:
     return client.read_body(int(size))
 
 
-def test_all_commands_before_a_half_close_get_replies(servers):
+@pytest.mark.parametrize("has_alert", [True, False])
+def test_all_commands_before_a_half_close_get_replies(servers, has_alert):
     for server in servers:
-        with socket.create_connection(("127.0.0.1", server.port), timeout=10) as client:
-            client.sendall(
-                b"put 1 0 100 1\r\na\r\nuse t\r\nreserve\r\ndelete 999999999\r\nreserve\r\n"
-                b"list-tube-used\r\n"
-            )
-            client.shutdown(socket.SHUT_WR)
-            received = b""
-            while data := client.recv(4096):
-                received += data
+        received = server.send_and_close(
+            b"put 1 0 100 1\r\na\r\nuse t\r\nreserve\r\ndelete 999999999\r\nreserve\r\n"
+            b"list-tube-used\r\n",
+            has_alert=has_alert,
+        )
         id = int(re.match(rb"INSERTED (\d+)", received)[1])
         assert received.startswith(
             b"INSERTED %d\r\nUSING t\r\nRESERVED %d 1\r\na\r\nNOT_FOUND\r\n" % (id, id)
@@ -393,10 +447,25 @@ def test_all_commands_before_a_half_close_get_replies(servers):
         assert received.endswith(b"TIMED_OUT\r\nUSING t\r\n")
 
 
+@pytest.mark.parametrize("has_alert", [True, False])
+def test_commands_of_clients_that_close_without_reading_take_effect(servers, has_alert):
+    for server in servers:
+        for _ in range(5):
+            server.send_and_close(b"put 1 0 100 1\r\na\r\n", has_alert, reads=False)
+            client = server.connection(1)
+            id, _ = client.reserve(timeout=10)
+            assert client.ask(b"release %d 1 0" % id) == b"RELEASED"
+            server.send_and_close(b"delete %d\r\n" % id, has_alert, reads=False)
+            wait_for(
+                lambda server=server: _get_stats(server)["current-jobs-ready"] == "0",
+                description="the deletion",
+            )
+
+
 def test_stats_have_the_same_keys_and_counts(servers):
     keys, values = [], []
     for server in servers:
-        client = LineClient(server.port)
+        client = server.connect()
         before = client.stats()
         for line in (
             b"use x",
@@ -456,8 +525,9 @@ def make_random_command(generator: random.Random, jobs: int) -> bytes:
     )
 
 
-def test_random_streams_on_three_connections_get_the_same_replies(servers):
-    for stream in range(START, START + STREAMS):
+def test_random_streams_on_three_connections_get_the_same_replies(servers, request):
+    is_plain = request.node.callspec.params["running_servers"] == "plain"
+    for stream in range(START, START + (STREAMS if is_plain else max(1, STREAMS // 20))):
         generator = random.Random(stream)
         for number in (1, 2, 3):
             request_both(servers, number, b"list-tube-used\r\n")
