@@ -1,0 +1,222 @@
+"""Follow the procedures of docs/security.md, and connect after each step.
+
+Each node and client has its own directory, which receives only the files that the guide names.
+`tests/documents` runs the commands that connect clients.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+
+import pytest
+import yaml
+
+from raftd.client import Client
+from raftd.client.admin_connection import AdminConnection, NodeNotListening
+from raftd.client.credentials import CredentialFiles
+from raftd.client.tls import TlsFiles
+from raftd.errors import NodeUnreachable
+from raftd.testing.local_cluster import LocalCluster, wait_for
+from tests import forks
+from tests.paths import ROOT
+
+pytestmark = pytest.mark.load
+
+GUIDE = (ROOT / "docs/security.md").read_text()
+#: A block of commands, a command in a sentence, or an instruction to copy files.
+INSTRUCTION = re.compile(
+    r"```sh\n(?P<block>.*?)```|`(?P<command>raftd [^`]+)`"
+    r"|Copy (?P<files>`.*?)\sto\s(?P<target>node N|all nodes|each client|the client)",
+    re.DOTALL,
+)
+CLIENTS = ("operator", "shop")
+
+
+def find_steps(title):
+    """Return the numbered steps of a section."""
+    section = GUIDE.split(f"\n## {title}\n")[1].split("\n## ")[0]
+    return re.findall(r"(?m)^\d\. (.*\n(?:(?:   .*)?\n)*)", section)
+
+
+def find_task(task):
+    return re.search(rf"(?m)^\| {task}[^|]*\| (.*) \|$", GUIDE)[1]
+
+
+class Site(LocalCluster):
+    """Two nodes, which must connect to each other to store a job, and the files of two clients."""
+
+    def __init__(self, directory):
+        super().__init__(directory, 2)
+        for name in (*self.nodes, *CLIENTS):
+            (directory / str(name) / "tls").mkdir(parents=True)
+
+    def find_config(self, node):
+        return self.directory / str(node) / "cluster.yaml"
+
+    def run(self, command, host=""):
+        directory = self.directory / str(host)
+        if command.startswith("raftd"):
+            result = forks.run(*shlex.split(command), cwd=directory)
+        else:
+            result = subprocess.run(command, shell=True, cwd=directory, capture_output=True)
+        assert result.returncode == 0, (command, result.stdout, result.stderr)
+        return result.stdout
+
+    def follow(self, text, node=None, client=None):
+        """Follow the instructions, for all nodes and clients or these. Return the last output."""
+        output = ""
+        for found in INSTRUCTION.finditer(text):
+            if found["files"]:
+                hosts = {"node N": [node] if node else self.nodes, "all nodes": self.nodes}
+                hosts |= {"the client": [client], "each client": CLIENTS}
+                for host in hosts[found["target"]]:
+                    self.copy(re.findall(r"`([\w-]+\.\w+)`", found["files"]), host)
+            else:
+                for line in (found["block"] or found["command"]).strip().splitlines():
+                    output = self.run(fill_in(line.strip(), node or client))
+        return output
+
+    def copy(self, names, host):
+        for name in names:
+            path = name if name.endswith(".yaml") else f"tls/{fill_in(name, host)}"
+            shutil.copy(self.directory / path, self.directory / str(host) / path)
+
+    def create_files(self):
+        """Follow the steps of the setup that come before the start, and equip the clients."""
+        create, configure, copy, check, _ = find_steps("Set up TLS")
+        output = self.follow(create)
+        assert "Add the settings that the command prints" in configure
+        self.config.write_text(self.config.read_text() + output[output.index("tls:\n") :])
+        self.follow(copy)
+        for node in self.nodes:
+            self.run(INSTRUCTION.search(check)["command"], node)
+        self.run("raftd tls client shop --config cluster.yaml")
+        for name in CLIENTS:
+            self.copy(["ca.pem", "NAME.pem", "NAME.key"], name)
+
+    def find_files(self, client):
+        names = ("ca.pem", f"{client}.pem", f"{client}.key")
+        return TlsFiles(*(str(self.directory / client / "tls" / name) for name in names))
+
+    def put(self, client=None):
+        """Store a job through each node, without TLS if there is no `client`."""
+        for node in self.nodes:
+            url = "raftd://{}:{}".format(*self.address(node, "client"))
+            if client is not None:
+                query = "?ca={}&certificate={}&key={}".format(*self.find_files(client))
+                url = url.replace("raftd", "raftds", 1) + query
+            with Client(url, timeout=20) as queue:
+                assert queue.put("jobs", "")
+
+    def restart(self, node):
+        self.running.pop(node).stop()
+        self.start(node)
+
+    def reload_and_connect(self, clients=CLIENTS):
+        for node in self.nodes:
+            loads = self.log(node).count("loaded new certificates")
+            self.signal(node, signal.SIGHUP)
+            wait_for(lambda n=node, loads=loads: self.log(n).count("loaded new cert") > loads)
+        for client in clients:
+            self.put(client)
+
+    def check_new_connections(self):
+        """Check the files of each node, and force a new handshake between the nodes."""
+        for node in self.nodes:
+            self.run("raftd tls check --config cluster.yaml", node)
+        self.restart(2)
+        self.put("operator")
+
+    def steal(self, name, host):
+        """Return a copy of the certificate and the key, with the authorities of the operator."""
+        stolen = shutil.copytree(self.directory / str(host) / "tls", self.directory / "stolen")
+        ca = self.find_files("operator").ca
+        return TlsFiles(ca, f"{stolen}/{name}.pem", f"{stolen}/{name}.key")
+
+    def assert_refused(self, files):
+        for node in self.nodes:
+            address = self.address(node, "client")
+            with pytest.raises(NodeUnreachable) as refusal:
+                AdminConnection(address, 20, files, CredentialFiles())
+            assert refusal.type is not NodeNotListening
+
+
+def fill_in(text, name):
+    return re.sub(r"\b(N|NAME)\b", str(name), text)
+
+
+@pytest.fixture
+def site(tmp_path):
+    site = Site(tmp_path)
+    site.create_files()
+    with site:
+        site.put("operator")
+        yield site
+
+
+def test_renew_all_certificates(site):
+    copies = [*site.directory.glob("*/tls/*.pem")]
+    before = {path: path.read_bytes() for path in copies if path.stem not in ("ca", "crl")}
+    site.follow(find_task("renew all certificates"))
+    assert [path for path, data in before.items() if path.read_bytes() == data] == []
+    site.reload_and_connect()
+    site.check_new_connections()
+
+
+def test_revoke_and_replace_a_client_certificate(site):
+    stolen = site.steal("shop", "shop")
+    site.follow(find_task("revoke a certificate"), client="shop")
+    site.reload_and_connect(["operator"])
+    site.assert_refused(stolen)
+    site.follow(find_task("renew a client certificate"), client="shop")
+    site.put("shop")
+    site.assert_refused(stolen)
+
+
+def test_replace_a_stolen_node_key(site):
+    stolen = site.steal("node-2", 2)
+    site.follow(find_task("replace a stolen node key"), node=2)
+    site.reload_and_connect()
+    site.assert_refused(stolen)
+    site.check_new_connections()
+
+
+def test_replace_the_authority(site):
+    old = site.steal("shop", "shop")
+    for step in find_steps("Replace the authority"):
+        site.follow(step)
+        site.reload_and_connect()
+        site.check_new_connections()
+    site.assert_refused(old)
+    site.follow(find_task("renew all certificates"))
+    site.reload_and_connect()
+
+
+def test_switch_a_running_cluster_to_tls(tmp_path):
+    def configure(settings):
+        for node in site.nodes:
+            site.find_config(node).write_text(yaml.safe_dump(settings))
+            site.restart(node)
+
+    accept, change_urls, require = find_steps("Switch a running cluster to TLS")
+    site = Site(tmp_path)
+    site.create_files()
+    secure = yaml.safe_load(site.config.read_text())
+    plain = {key: value for key, value in secure.items() if key != "tls"}
+    for node in site.nodes:
+        site.find_config(node).write_text(yaml.safe_dump(plain))
+    with site:
+        site.put()
+        mode = yaml.safe_load(re.search(r"Add `tls` with `(.*?)`", accept)[1])
+        configure(secure | {"tls": secure["tls"] | mode})
+        site.put()
+        assert "`raftds://`" in change_urls
+        site.put("shop")
+        assert "Remove `mode: accept`" in require
+        configure(secure)
+        site.put("shop")
+        site.assert_refused(None)
