@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Self, TypeVar
 
-from raftd.client.credentials import CredentialFiles, parse_credentials
+from raftd.client.credentials import CredentialFiles, check_override, parse_credentials
 from raftd.client.drivers.resolver import find_ips
 from raftd.client.errors import SLOW_PASSWORD_CHECK
 from raftd.client.tls import TlsFiles, describe_connection_error, open_connection
@@ -14,6 +14,7 @@ from raftd.client.url import HostPort, url_or_default
 from raftd.common.addresses import format_address
 from raftd.errors import FrameError, HelloRefused, LoginFailed, NodeUnreachable, UnknownUser
 from raftd.errors import NoReply as NoReply
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 
@@ -65,10 +66,12 @@ class AdminConnection:
             is_refused = isinstance(error, ConnectionRefusedError)
             kind = NodeNotListening if is_refused else NodeUnreachable
             raise kind(describe_connection_error(error)) from None
-        hello = w.SessionHello("", b"", "", *values) if any(values) else w.ClientHello()
+        hello = (
+            w.SessionHello("", b"", "", *values, FEATURE_LEVEL) if any(values) else w.ClientHello()
+        )
         try:
             self._send(w.encode_hello(hello))
-            self.max_job_size = self._receive(w.decode_node_hello, hello_timeout_s).max_job_size
+            reply = self._receive(w.decode_node_hello, hello_timeout_s)
         except NoReply as error:
             self._socket.close()
             if isinstance(error, LoginFailed | ClientRefused):
@@ -78,6 +81,8 @@ class AdminConnection:
                 hint = SLOW_PASSWORD_CHECK if values.password else "is this a client port?"
                 reason = f"handshake timed out after {hello_timeout_s:g} s; {hint}"
             raise NodeUnreachable(reason) from None
+        check_override(values.token, reply.override)
+        self.max_job_size = reply.max_job_size
         self._decoder.raise_size_limit()
 
     def __enter__(self) -> Self:

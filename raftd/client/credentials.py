@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from contextlib import suppress
+from functools import cache
 from typing import NamedTuple
 
 from raftd.client.url_parameters import describe_file, parse_parameters, without_secrets
+
+log = logging.getLogger("raftd.client")
 
 
 class Credentials(NamedTuple):
@@ -53,7 +57,8 @@ class CredentialFiles:
 def parse_credentials(url: str) -> CredentialFiles:
     """Return the credentials in a URL, or else the token in $RAFTD_TOKEN. Raises ValueError.
 
-    The URL specifies `?token=FILE` or `?user=NAME&password=FILE`.
+    The URL specifies `?token=FILE` or `?user=NAME&password=FILE`. With a certificate, `user=NAME`
+    alone selects the certificate's user, so that the variable is ignored.
 
     >>> parse_credentials("raftds://queue.example?token=worker.token")
     Traceback (most recent call last):
@@ -61,16 +66,40 @@ def parse_credentials(url: str) -> CredentialFiles:
     """
     parameters = parse_parameters(url)
     token, user, password = (parameters.get(name, "") for name in ("token", "user", "password"))
-    if bool(user) != bool(password) or (token and user):
+    if "certificate" in parameters and not password:
+        user = "" if token else user
+    elif bool(user) != bool(password) or (token and user):
         raise ValueError(
             f"invalid URL {without_secrets(url)!r}: specify token=FILE or both user=NAME and "
             "password=FILE"
         )
-    variable = "" if token or user else os.environ.get("RAFTD_TOKEN", "")
-    token_text = variable.removeprefix("\ufeff").strip()
+    token_text = "" if token or user else _read_variable()
     return CredentialFiles(
         os.path.expanduser(token), user, os.path.expanduser(password), token_text
     )
+
+
+def check_override(token: str, override: tuple[str, str] | None) -> None:
+    """Warn if `token` is that of $RAFTD_TOKEN and has overridden another user's certificate.
+
+    `override` is the field of the node's hello.
+    """
+    if override is not None and token and token == _read_variable():
+        _warn_once(*override)
+
+
+@cache
+def _warn_once(user: str, certified: str) -> None:
+    log.warning(
+        "logged in as %r with $RAFTD_TOKEN, although the certificate belongs to %r: unset the "
+        "variable, and add token=FILE to the URL if you need the token",
+        user,
+        certified,
+    )
+
+
+def _read_variable() -> str:
+    return os.environ.get("RAFTD_TOKEN", "").removeprefix("\ufeff").strip()
 
 
 def _read_secret(parameter: str, path: str) -> str:

@@ -69,7 +69,7 @@ def test_hellos_can_have_new_fields():
     hello = peer.Hello("demo", (1, 2), b"id", 1, 5, b"directory", 7)
     longer = encode([*msgspec.structs.astuple(hello), "new"])
     assert peer.decode_hello(b"raftd-peer\x02" + longer) == hello
-    longer = encode(["demo", 1, 65_536, "new"])
+    longer = encode(["demo", 1, 65_536, None, "new"])
     found = client.decode_node_hello(b"raftd-client\x01" + longer)
     assert found == client.NodeHello("demo", 1, 65_536)
 

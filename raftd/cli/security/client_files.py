@@ -119,7 +119,8 @@ def issue_credentials(
         key = reusable_key(ca.parent, user)
         signed = new_client(read_authority(ca.parent), name, user, CERTIFICATE_DAYS, key)
         _prepare(out, ca, files)
-        yield [], format_url(cluster.addresses, True, files)
+        # With the user's name, clients ignore $RAFTD_TOKEN.
+        yield [], f"{format_url(cluster.addresses, True, files)}&user={user}"
         save(ca.parent, user, signed)  # for `raftd tls renew` and `raftd tls check`
         save(out, user, signed)
         return

@@ -230,8 +230,7 @@ def _read_url(path: str) -> str:
         os.environ.pop("RAFTD_TOKEN", None)
     else:
         default = parse_parameters(url_or_default(None))
-        parameters |= {
-            name: default[name] for name in default.keys() - {"ca", "certificate", "key"}
-        }
+        names = ("token", "user", "password") if "password" in default else ("token",)
+        parameters |= {name: default[name] for name in names if name in default}
     query = f"?{urlencode(parameters, safe='/')}" if parameters else ""
     return f"{SECURE_SCHEME if is_secure else SCHEME}{','.join(hosts)}{query}"

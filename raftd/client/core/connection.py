@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from random import Random
 
 from raftd.client.core.node_choice import Nodes
+from raftd.client.credentials import check_override
 from raftd.client.errors import SLOW_PASSWORD_CHECK
 from raftd.client.retry import Retry
 from raftd.client.url import HostPort
@@ -43,6 +44,7 @@ class Link:
         self._decoder: FrameDecoder | None = None  # None while disconnected
         self._hello_until_s = 0.0
         self._hello_problem = ""  # to report if the hello times out
+        self._user_token = ""  # in the client's hello
         self._hello: w.AttachedHello | None = None  # the node's reply on this connection
         self._has_replied = False  # since the hello
         #: Time at which data last arrived.
@@ -85,6 +87,7 @@ class Link:
         self._hello_problem = (
             f"handshake timed out after {timeout_s:g} s: the node has no quorum, or {reason}"
         )
+        self._user_token = hello.user_token
         self._out = [w.encode_hello(hello)]
 
     def lost(self, now_s: float, reason: str) -> None:
@@ -152,6 +155,7 @@ class Link:
         self.nodes.attached()
         where = format_address(*self.address)
         log.info("connected to %s, node %d of cluster %s", where, hello.node, hello.cluster)
+        check_override(self._user_token, hello.override)
         return hello
 
     def next_tick(self) -> float:

@@ -6,6 +6,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
 from twisted.internet.defer import CancelledError
 from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
@@ -26,6 +27,7 @@ from raftd.node.node import Node
 from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.schema import replies as r
 from raftd.schema.users import Login
+from raftd.server.auth.read_permissions import Permissions
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.connection import ClientConnection
 from raftd.server.runtime.deferreds import wait_for
@@ -143,6 +145,9 @@ class HelloProtocol(ClientConnection):
         """Raise Refused if the certificate login is not valid. A joining node is not a member yet,
         but can connect without a session."""
         self.set_paused(True)
+        if isinstance(hello, w.SessionHello) and hello.user not in ("", login.user):
+            text = f"the certificate belongs to {login.user!r}, not to the user {hello.user!r}"
+            raise AdminRefused(AdminOutcome.NOT_AUTHORIZED, text)
         has_session = isinstance(hello, w.SessionHello) and bool(hello.session_token)
         if await self._wait_for(self.confirm, login) or (
             self.permissions().joining and not has_session
@@ -189,8 +194,19 @@ class HelloProtocol(ClientConnection):
         self._decoder.raise_size_limit(
             2 * max(self.node.max_job_size, MAX_PUT_BYTES) + MAX_HELLO_FRAME_BYTES
         )
+        reply = replace(reply, override=self._find_override())
+        if isinstance(reply, w.NodeHello):
+            reply = reply.for_level(self._level)
         self.send(w.encode_hello(reply))
         self.set_paused(False)
+
+    def _find_override(self) -> tuple[str, str] | None:
+        """Return the users of the login and of the certificate, if both exist and differ."""
+        certificate = self.authentication.by_certificate(self.transport)
+        if certificate is None or not self.node.has_users:
+            return None
+        user, certified = self.permissions().user, Permissions(self.node, certificate).user
+        return (user, certified) if user and certified and user != certified else None
 
     def _reply_now(self, id: int, reply: w.NodeReply | r.OperationReply, index: int = 0) -> None:
         """Reply to a request that is not counted as in flight."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Annotated, cast
+
+from raftd.schema.levels import Since
 from raftd.schema.operations import Operation
 from raftd.wire.client.base import BaseMessage, BaseRequest
 
@@ -26,7 +29,7 @@ class SessionHello(BaseMessage, frozen=True):
     the client, and `level` is the newest feature level that it supports.
 
     The credentials are a `user_token`, or `user` and `password` (only with TLS). If they are empty,
-    the client certificate identifies the user.
+    the client certificate identifies the user. `user` alone must match the certificate.
 
     `silence_ms` is how long the client may neither send nor read before the node disconnects it.
     0 selects the node's default.
@@ -48,7 +51,7 @@ class AttachedHello(BaseMessage, frozen=True):
     `session` is the session number, which changes if the session ended and was recreated. `epoch`
     counts the session's connections. Requests up to `last_id` have been applied. The node closes a
     connection that sends no data for `silence_ms`. `level` is the newest feature level that the
-    node supports. Sizes are in bytes, times in milliseconds.
+    node supports. Sizes are in bytes, times in milliseconds. `override` is as in `NodeHello`.
     """
 
     cluster: str
@@ -60,12 +63,26 @@ class AttachedHello(BaseMessage, frozen=True):
     session_timeout_ms: int
     silence_ms: int
     level: int = _UNSTATED_LEVEL
+    override: tuple[str, str] | None = None
 
 
 class NodeHello(BaseMessage, frozen=True):
+    """Reply to a hello without a session.
+
+    If the credentials in the hello and the client certificate belong to different users, `override`
+    has their names, in this order.
+    """
+
     cluster: str
     node: int
     max_job_size: int
+    override: Annotated[tuple[str, str] | None, Since(10, is_optional=True)] = None
+
+    def for_level(self, level: int) -> NodeHello:
+        """Return the hello to encode for a client. The oldest clients refuse unknown fields."""
+        if level > _UNSTATED_LEVEL:
+            return self
+        return cast(NodeHello, (self.cluster, self.node, self.max_job_size))
 
 
 class OperationRequest(BaseRequest, frozen=True, tag=20, gc=False):
