@@ -88,7 +88,7 @@ class Certificates:
         self._node = node
         self._file_stats = self._stat_files()
         self._load()
-        self._reload_error = ""
+        self._has_reload_failed = False
         self._next_warning = datetime.now(UTC)
         #: The certificates of connected clients and peers, by `SecureTransport`.
         self._peers: WeakKeyDictionary[Any, Chain] = WeakKeyDictionary()
@@ -125,20 +125,20 @@ class Certificates:
         current certificates, and try again at the next call: a certificate may become valid."""
         file_stats = self._stat_files()
         has_changed = is_forced or file_stats != self._file_stats
-        if not (has_changed or self._reload_error):
+        if not (has_changed or self._has_reload_failed):
             return
         self._file_stats = file_stats
         try:
             self._load(must_work=not self.find_problem(self))
         except ConfigError as error:
-            if has_changed or str(error) != self._reload_error:
+            if has_changed:
                 self._log.error(
                     "cannot load the changed certificates, still using the old ones: {error}",
                     error=error,
                 )
-            self._reload_error = str(error)
+            self._has_reload_failed = True
             return
-        self._reload_error = ""
+        self._has_reload_failed = False
         self._log.info(
             "loaded new certificates, valid until {expires}", expires=f"{self.expires:%Y-%m-%d}"
         )

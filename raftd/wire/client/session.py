@@ -10,6 +10,7 @@ from raftd.wire.client.base import BaseMessage, BaseRequest
 
 #: The feature level assumed if a hello omits it.
 _UNSTATED_LEVEL = 6
+_Override = Annotated[tuple[str, str] | None, Since(10, is_optional=True)]
 
 
 class ClientHello(BaseMessage, frozen=True):
@@ -63,7 +64,7 @@ class AttachedHello(BaseMessage, frozen=True):
     session_timeout_ms: int
     silence_ms: int
     level: int = _UNSTATED_LEVEL
-    override: tuple[str, str] | None = None
+    override: _Override = None
 
 
 class NodeHello(BaseMessage, frozen=True):
@@ -76,7 +77,7 @@ class NodeHello(BaseMessage, frozen=True):
     cluster: str
     node: int
     max_job_size: int
-    override: Annotated[tuple[str, str] | None, Since(10, is_optional=True)] = None
+    override: _Override = None
 
     def for_level(self, level: int) -> NodeHello:
         """Return the hello to encode for a client. The oldest clients refuse unknown fields."""

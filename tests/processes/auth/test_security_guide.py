@@ -30,7 +30,7 @@ GUIDE = (ROOT / "docs/security.md").read_text()
 #: A block of commands, a command in a sentence, or an instruction to copy files.
 INSTRUCTION = re.compile(
     r"```sh\n(?P<block>.*?)```|`(?P<command>raftd [^`]+)`"
-    r"|Copy (?P<files>`.*?)\sto\s(?P<target>node N|all nodes|each client|the client)",
+    r"|Copy (?P<files>`.*?)\s+to\s+(?P<target>node N|all nodes|each client|the client)",
     re.DOTALL,
 )
 CLIENTS = ("operator", "shop")
