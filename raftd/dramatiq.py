@@ -56,6 +56,7 @@ with check_imports("dramatiq"):
         DramatiqError,
         QueueJoinTimeout,
         QueueNotFound,
+        Retry,
     )
     from dramatiq.middleware import SkipMessage, TimeLimit
     from dramatiq.results import ResultBackend, ResultFailure, ResultMissing, Results, ResultTimeout
@@ -272,6 +273,7 @@ class _Message(MessageProxy):
         self.has_expired = False  # whether the time to live elapsed before the start
         self.attempt = _Attempt(self)
         self._traceback = ""
+        self._requests_retry = False
         self._retries = self.options.get("retries")  # before the middleware increments it
         self._started_s = time.monotonic()
         self._run_s: float | None = None  # None if the message was skipped
@@ -290,6 +292,7 @@ class _Message(MessageProxy):
         super().stuff_exception(exception)
         self.error = f"{type(exception).__name__}: {exception}"
         self._traceback = format_traceback(exception)
+        self._requests_retry = isinstance(exception, Retry) and exception.__context__ is None
 
     def finish(self, has_failed: bool) -> None:
         """Delete the job, unless the message has failed or could not publish another message."""
@@ -312,7 +315,9 @@ class _Message(MessageProxy):
         outcome: ReportedOutcome = "cancelled" if self._run_s is None else "done"
         if self.error:
             outcome = "retried" if self.attempt.retry_id else "failed"
-        failure = self.error, self._traceback, self.attempt.retry_id
+        is_polling = self._requests_retry and self.attempt.retry_id
+        error, traceback = ("", "") if is_polling else (self.error, self._traceback)
+        failure = error, traceback, self.attempt.retry_id
         return describe_attempt(outcome, self.actor_name, self._retries, self._run_s, *failure)
 
 

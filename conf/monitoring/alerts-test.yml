@@ -146,20 +146,46 @@ tests:
         exp_samples:
           - {labels: '{alertname="RaftdDeadLetters"}', value: 1}
 
-  - name: a tube has slow, idle, fast, failing and finally no workers
+  - name: a node that replays its log does not report new evictions
     interval: 1m
     input_series:
-      - {series: 'raftd_tube_jobs{instance="1", tube="mail", state="ready"}', values: '5x130'}
-      - series: 'raftd_tube_jobs{instance="1", tube="mail", state="reserved"}'
-        values: '1x20 0x110'
-      - {series: 'raftd_tube_waiting{instance="1", tube="mail"}', values: '0x20 1x19 0x90'}
+      - series: 'raftd_evictions_total{instance="1", kind="value"}'
+        values: '900x9 _ _ 700 900x9 950x80'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="RaftdEarlyEvictions", instance="1"}', value: 1}
+      - expr: *firing
+        eval_time: 100m
+        exp_samples: []
+
+  - name: a stalled tube is reported even if a worker holds a job, and a declared wait is not
+    interval: 1m
+    input_series:
+      - {series: 'raftd_tube_jobs{instance="1", tube="mail", state="reserved"}', values: '1x20'}
+      - {series: 'raftd_tube_stalled{instance="1", tube="mail"}', values: '1x20'}
+      - {series: 'raftd_tube_stalled{instance="1", tube="night"}', values: '0x20'}
+      - {series: 'raftd_tube_max_wait_seconds{instance="1", tube="night"}', values: '86400x20'}
+      - series: 'raftd_tube_wait_seconds{instance="1", tube="night", quantile="0.95"}'
+        values: '40000x20'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="RaftdTubeNotConsumed", tube="mail"}', value: 1}
+
+  - name: a tube has idle, fast, failing and finally no workers
+    interval: 1m
+    input_series:
+      - {series: 'raftd_tube_stalled{instance="1", tube="mail"}', values: '0x95 1x35'}
       - series: 'raftd_tube_jobs_completed_total{instance="1", tube="mail"}'
         values: '0x39 0+2x50 100x40'
       - series: 'raftd_tube_jobs_failed_total{instance="1", tube="mail"}'
         values: '0x59 0+3x30 90x40'
-      - {series: 'raftd_tube_dead_jobs{instance="1", tube="mail"}', values: '0x130'}
-      - {series: 'raftd_tube_jobs{instance="1", tube="dead", state="ready"}', values: '7x130'}
-      - {series: 'raftd_tube_dead_jobs{instance="1", tube="dead"}', values: '7x130'}
     promql_expr_test:
       - expr: *firing
         eval_time: 20m

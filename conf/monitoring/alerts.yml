@@ -89,7 +89,11 @@ groups:
           summary: "The disk of {{ $labels.instance }} will be full within six hours"
           description: "Delete jobs or free disk space (see `raftd docs sizing disk`)."
       - alert: RaftdEarlyEvictions
-        expr: sum without (kind) (increase(raftd_evictions_total[1h])) > 0
+        # A restarted node counts old evictions again, so only a new maximum is an increase.
+        expr: >-
+          sum without (kind) (max_over_time(
+            (raftd_evictions_total > max_over_time(raftd_evictions_total[1h] offset 1m))[1h:1m]
+          ))
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} evicts results, errors or idempotency keys early"
@@ -227,18 +231,13 @@ groups:
           summary: "The queue is growing by {{ $value | humanize }} jobs per second"
           description: "Add workers, or find out why they are slow or why groups are blocked."
       - alert: RaftdTubeNotConsumed
-        expr: >-
-          max by (job, cluster, tube) (
-            raftd_tube_jobs{state="ready"} - ignoring (state) raftd_tube_dead_jobs
-          ) > 0
-          unless on (job, cluster, tube) raftd_tube_jobs{state="reserved"} > 0
-          unless on (job, cluster, tube) raftd_tube_waiting > 0
-          unless on (job, cluster, tube) rate(raftd_tube_jobs_completed_total[5m]) > 0
-        for: 15m
+        expr: max by (job, cluster, tube) (raftd_tube_stalled) == 1
+        for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Tube {{ $labels.tube }} has {{ $value }} ready jobs and no workers"
-          description: "Start a worker for the tube."
+          summary: "Jobs wait in tube {{ $labels.tube }}, and none finishes"
+          description: >-
+            `raftd attention` shows the reason. If the wait is intended, set the tube's max_wait_s.
       - alert: RaftdTubeBlocked
         expr: >-
           max by (job, cluster, tube) (raftd_tube_jobs{state="blocked"}) > 0
@@ -272,7 +271,12 @@ groups:
             {{ $value | humanizePercentage }} of the attempts in tube {{ $labels.tube }} fail
           description: "`raftd errors {{ $labels.tube }}` and the dashboard show the errors."
       - alert: RaftdJobsWaitLong
-        expr: max by (job, cluster, tube) (raftd_tube_wait_seconds{quantile="0.95"} > 300)
+        expr: >-
+          max by (job, cluster, tube) (raftd_tube_wait_seconds{quantile="0.95"})
+          > (
+            max by (job, cluster, tube) (raftd_tube_max_wait_seconds)
+            or 300 * group by (job, cluster, tube) (raftd_tube_wait_seconds)
+          )
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -76,11 +76,14 @@ class _Reporter:
         if isinstance(error, Ignore | Terminated):
             self.task_ended("done" if isinstance(error, Ignore) else "cancelled")
             return
-        if isinstance(error, Retry):
-            outcome = "retried"
-            if error.exc is not None:  # report the cause, as for the last attempt
-                error, traceback = error.exc, traceback.rpartition(_CHAINED)[0] or traceback
         retry_id = getattr(info, "raftd_retry_id", 0)
+        if isinstance(error, Retry):
+            if error.exc is None:
+                self.task_ended("retried", retry_id=retry_id)
+                return
+            # Report the cause, as for the last attempt.
+            outcome, error = "retried", error.exc
+            traceback = traceback.rpartition(_CHAINED)[0] or traceback
         self.task_ended(
             outcome, error=get_pickled_exception(error), traceback=traceback, retry_id=retry_id
         )

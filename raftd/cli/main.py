@@ -9,6 +9,7 @@ import click
 import raftd
 from raftd.cli.backups.backup import backup
 from raftd.cli.backups.restore import restore
+from raftd.cli.cluster.attention import attention
 from raftd.cli.cluster.leader import leader
 from raftd.cli.cluster.member import member
 from raftd.cli.cluster.scrub import scrub
@@ -91,6 +92,7 @@ class _Main(click.Group):
         import_,
         export,
         status,
+        attention,
         member,
         leader,
         scrub,

@@ -17,8 +17,8 @@ _BROKEN_PIPE_STATUS = 141
 
 
 @contextmanager
-def handle_errors() -> Iterator[None]:
-    """Context manager that prints an expected error and exits with status 1.
+def handle_errors(status: int = 1) -> Iterator[None]:
+    """Context manager that prints an expected error and exits with `status`.
 
     Usage errors are left to click, which exits with status 2.
     """
@@ -32,7 +32,7 @@ def handle_errors() -> Iterator[None]:
         lines = str(error).split("\n") if isinstance(error, LocalError) else [_describe(error)]
         for line in lines:
             print_error(line)
-        raise SystemExit(1) from None
+        raise SystemExit(status) from None
 
 
 def _describe(error: Exception) -> str:

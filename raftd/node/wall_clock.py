@@ -196,6 +196,11 @@ class ClockSkewMonitor:
         self._requested_ms = -1
         self._is_difference_logged = False
 
+    @property
+    def wall_ms(self) -> int:
+        """This node's wall clock in milliseconds since 1970."""
+        return self._clocks.wall_ms
+
     def request_time(self, level: int) -> None:
         """Request the leader's time. `level` is the leader's feature level."""
         leader = self._raft.leader

@@ -29,6 +29,8 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
 
     At most `group_concurrency` jobs of a group are reserved at a time. With `is_ordered`, they run
     one at a time and in order, and with `holds_on_dead`, a dead or buried job stops its group.
+
+    `max_wait_ms` changes no job: it is the wait after which a job needs attention.
     """
 
     max_attempts: int = 0
@@ -52,6 +54,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     group_concurrency: Annotated[int, Since(8)] = 0
     is_ordered: Annotated[bool, Since(8)] = False
     holds_on_dead: Annotated[bool, Since(8)] = False
+    max_wait_ms: Annotated[int, Since(10)] = 0
 
 
 #: Default settings for a tube without a policy.

@@ -24,6 +24,11 @@ def find_purpose(tube: str) -> Purpose:
     return "bindings" if tube.startswith(BINDING_TUBE_PREFIX) else "jobs"
 
 
+def is_internal(tube: str) -> bool:
+    """Return whether a framework uses the tube for its own data, remote control or events."""
+    return find_purpose(tube) != "jobs" or tube.endswith(".pidbox") or tube.startswith("celeryev.")
+
+
 def find_store(tube: str) -> str:
     """Return the tube `results;NAME`, for that tube and for the tubes `results;NAME;…`."""
     return ";".join(tube.split(";", 2)[:2])

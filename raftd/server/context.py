@@ -13,6 +13,7 @@ from raftd.server.runtime.reactor import Pauses
 
 if TYPE_CHECKING:
     from raftd.pki.certificate_loader import Certificates
+    from raftd.server.attention.concerns import Attention
     from raftd.server.client_limits import ConnectionLimiter
     from raftd.server.peer.protocol import PeerTransport
 
@@ -53,6 +54,8 @@ class ServerContext:
         #: The client and peer connections. The service sets both.
         self.limiter: ConnectionLimiter | None = None
         self.peers: PeerTransport | None = None
+        #: Finds what needs attention. None until the node has started.
+        self.attention: Attention | None = None
         self.id = os.urandom(8).hex()
         self.version = raftd.__version__
 

@@ -13,6 +13,7 @@ from raftd.config import Config
 from raftd.errors import ConfigError
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
+from raftd.server.attention.concerns import Attention
 from raftd.server.auth.authentication import Authentication
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
@@ -22,7 +23,6 @@ from raftd.server.stats import own_status
 from raftd.web.auth.authenticate import RequestAuthenticator
 from raftd.web.auth.cookies import BrowserSessions
 from raftd.web.auth.csrf import host_name
-from raftd.web.dashboard.attention_list import Attention
 from raftd.web.dashboard.static import DashboardFiles, find_dashboard_origins
 from raftd.web.dashboard.summary import Summary
 from raftd.web.events import Events
@@ -75,7 +75,7 @@ class WebApplication(service.MultiService):
             own_status, node, context, self._http_address(node.config.node) or ""
         )
         table = TubeTable(clock, node.history)
-        attention = Attention(node, clock)
+        attention = context.attention = Attention(node, clock)
         repeat(clock, SAMPLE_INTERVAL_S, attention.observe_schedules).setServiceParent(self)
         sessions = BrowserSessions(clock, self._config.cluster, node.config.node)
         self._callers = RequestAuthenticator(node, clock, self.site.authentication, sessions)

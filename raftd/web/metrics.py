@@ -6,6 +6,7 @@ import time
 from collections.abc import Generator, Iterable, Mapping
 from functools import partial
 from heapq import nlargest
+from itertools import islice
 from math import nan
 from operator import attrgetter
 from typing import Any
@@ -17,7 +18,12 @@ from prometheus_client import (
     ProcessCollector,
     generate_latest,
 )
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    SummaryMetricFamily,
+)
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
@@ -25,10 +31,12 @@ import raftd
 from raftd.common.histogram import Histogram
 from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
 from raftd.jobs.model.job import Job
+from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES
 from raftd.node.monitoring.series import count_stored_results
 from raftd.node.node import Node
-from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
+from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, is_internal
+from raftd.server.attention.progress import TubeProgress
 from raftd.server.context import ServerContext
 from raftd.web.v1.tube_listing import TUBE_VALUES, count_groups, find_oldest_ready
 
@@ -204,6 +212,24 @@ class NodeCollector(Collector):
         ages = {tube.name: self._age_s(find_oldest_ready(machine, tube)) for tube in tubes}
         text = "Time since the oldest ready job was put, or 0. Blocked jobs are ignored."
         yield _gauge("raftd_tube_oldest_ready_age_seconds", text, ages, "tube")
+        waits = {
+            tube.name: tube.policy.max_wait_ms / 1000
+            for tube in tubes
+            if tube.policy and tube.policy.max_wait_ms
+        }
+        text = "Time that a job may wait, for tubes with max_wait_s."
+        yield _gauge("raftd_tube_max_wait_seconds", text, waits, "tube")
+        # A tube that loses its jobs can be small, or even absent.
+        names = {tube.name for tube in tubes}
+        names.update(islice(reversed(self._node.history.losses.tubes), MAX_METRIC_TUBES))
+        stalled = {name: self._is_stalled(name) for name in names if not is_internal(name)}
+        text = "1 while jobs wait, expire or are evicted, and none has finished for too long."
+        yield _gauge("raftd_tube_stalled", text, stalled, "tube")
+
+    def _is_stalled(self, name: str) -> bool:
+        machine, history = self._node.machine, self._node.history
+        tube = machine.tubes.get(name) or Tube(name)
+        return TubeProgress(machine, history, tube, self._now_ms).is_stalled
 
     def _outcomes(self) -> Iterable[Metric]:
         node = self._node
@@ -229,16 +255,21 @@ class NodeCollector(Collector):
             ("wait", "Time from ready to reserved in the last five minutes."),
             ("run", "Duration of attempts in the last five minutes."),
         ):
-            times = {
-                (tube, quantile): _or_nan(getattr(figures, field))
-                for tube, figures in recent.items()
-                for quantile, field in (("0.5", f"{name}_p50_s"), ("0.95", f"{name}_p95_s"))
-            }
-            yield _gauge(f"raftd_tube_{name}_seconds", text, times, "tube", "quantile")
+            # Only a summary may have the label `quantile`.
+            metric = f"raftd_tube_{name}_seconds"
+            summary = SummaryMetricFamily(metric, text, labels=("tube", "quantile"))
+            for tube, figures in sorted(recent.items()):
+                for quantile, field in (("0.5", f"{name}_p50_s"), ("0.95", f"{name}_p95_s")):
+                    labels = {"tube": tube, "quantile": quantile}
+                    summary.add_sample(metric, labels, _or_nan(getattr(figures, field)))
+            yield summary
+
+    @property
+    def _now_ms(self) -> int:
+        return self._node.raft.clock_ms() or self._node.machine.now_ms
 
     def _age_s(self, job: Job | None) -> float:
-        now_ms = self._node.raft.clock_ms() or self._node.machine.now_ms
-        return max(0, now_ms - job.created_ms) / 1000 if job is not None else 0
+        return max(0, self._now_ms - job.created_ms) / 1000 if job is not None else 0
 
     def _clients(self) -> Iterable[Metric]:
         node, context = self._node, self._context

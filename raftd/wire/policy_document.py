@@ -144,6 +144,10 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
         Literal["continue", "hold"],
         Meta(description="With `ordered`, whether a dead or buried job stops its group."),
     ] = "continue"
+    max_wait_s: (
+        Annotated[_Seconds, Meta(description="Time that a job may wait before it needs attention.")]
+        | None
+    ) = None
 
 
 #: Maps each optional limit in `PolicyDocument` to its `Policy` field, unit conversion factor and
@@ -160,6 +164,7 @@ _LIMITS = {
     "expires_s": ("expires_ms", 1000, _MAX_MS),
     "time_limit_s": ("time_limit_ms", 1000, _MAX_MS),
     "group_concurrency": ("group_concurrency", 1, _U32),
+    "max_wait_s": ("max_wait_ms", 1000, _MAX_MS),
 }
 
 _FIELD = re.compile(r" - at `\$\.?([^`]*)`$")

@@ -65,6 +65,12 @@ def postpone(task):
     raise task.retry(exc=TimeoutError("later"), countdown=600)
 
 
+@app.task(name="poll", bind=True)
+def poll(task):
+    if not task.request.retries:
+        raise task.retry(countdown=0)
+
+
 @signals.worker_ready.connect
 def worker_started(sender, **options):
     """Create the file `stopping` as soon as the worker has stopped consuming."""

@@ -88,9 +88,10 @@ def test_celery(tmp_path, pool, acks_late):
         for arguments in ([1], [2], [3, "value"], [4, "key"]):
             worker.app.send_task("pay", arguments)
         worker.app.send_task("postpone")
+        worker.app.send_task("poll")
         worker.app.send_task("pay", [5], expires=-1)
         worker.start(f"--pool={pool}", task_acks_late=acks_late, result_backend=worker.url)
-        jobs = wait_for_ended(worker.cluster, "celery", 7)
+        jobs = wait_for_ended(worker.cluster, "celery", 9)
         assert summarize(jobs) == {
             ("pay", "done", 1): 2,
             ("pay", "failed", 1): 1,
@@ -98,10 +99,12 @@ def test_celery(tmp_path, pool, acks_late):
             ("pay", "failed", 2): 1,
             ("pay", "cancelled", 1): 1,
             ("postpone", "retried", 1): 1,
+            ("poll", "retried", 1): 1,
+            ("poll", "done", 2): 1,
         }
         runs_s = [job["run_s"] for job in jobs if job["task"] == "pay" and job["run_s"] is not None]
         assert (len(runs_s), min(runs_s) >= 0.05) == (5, True)
-        assert read_counts(worker.cluster, "celery") == (2, 4)
+        assert read_counts(worker.cluster, "celery") == (3, 4)
         assert read_errors(worker.cluster, "celery") == {
             "ValueError: order <n>": ("frameworks/pool_tasks.py in pay", {"pay": 1}),
             "KeyError: 'order <n>'": ("frameworks/pool_tasks.py in pay", {"pay": 2}),
@@ -135,6 +138,25 @@ def test_dramatiq(cluster):
     place = "frameworks/test_reports.py in pay"
     assert read_errors(cluster, "default") == {"KeyError: <n>": (place, {"pay": 3})}
     assert read_retrying(cluster, "default") == [("KeyError: 3", 1)]
+
+
+def test_dramatiq_retry_without_an_error_is_no_failure(cluster):
+    broker, calls = raftd.dramatiq.RaftdBroker(url(cluster)), []
+
+    def poll():
+        calls.append(None)
+        if len(calls) == 1:
+            raise dramatiq.Retry(delay=1)
+
+    dramatiq.actor(poll, broker=broker).send()
+    worker = dramatiq.Worker(broker, worker_timeout=100, worker_threads=1)
+    worker.start()
+    try:
+        jobs = wait_for_ended(cluster, "default", 2)
+    finally:
+        worker.stop()
+    assert summarize(jobs) == {("poll", "retried", 1): 1, ("poll", "done", 2): 1}
+    assert read_counts(cluster, "default") == (1, 0)
 
 
 def run_taskiq(cluster, ack_time, wait):

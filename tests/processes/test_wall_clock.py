@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import os
 import re
+import time
 
+import pytest
+
+from raftd.client import Client
 from raftd.testing.local_cluster import LocalNode, wait_for
 from tests import forks
+from tests.client.harness import url
 from tests.processes.harness import ProcessCluster
 from tests.processes.web.harness import get_metrics
 
@@ -23,8 +28,10 @@ limits.CLOCK_CHECK_S = {forks.SHORT_INTERVAL_S}
 class SkewedCluster(ProcessCluster):
     """A cluster in which the wall clock of node 2 is 90 s ahead."""
 
+    skewed_node = 2
+
     def start(self, node: int) -> None:
-        if node != 2:
+        if node != self.skewed_node:
             super().start(node)
             return
         (self.directory / "ahead").mkdir(exist_ok=True)
@@ -59,3 +66,20 @@ def test_wall_clock_difference_is_reported(tmp_path):
             " ".join(status.stdout.split()),
         )
         assert not re.search(text, cluster.log(leader))
+
+
+@pytest.mark.load
+def test_errors_have_the_true_time_after_a_boot_with_a_wrong_clock(tmp_path):
+    cluster = SkewedCluster(tmp_path, 1)
+    cluster.skewed_node = 1
+    with cluster:
+        with Client(url(cluster), timeout=20) as queue:
+            queue.put("t", "x")
+        cluster.kill(1)
+        cluster.skewed_node = 0
+        cluster.start(1)
+        cluster.leader()
+        with Client(url(cluster), timeout=20) as queue:
+            queue.reserve("t").bury("no")
+            (kind,) = queue.errors("t")
+    assert abs(kind.last_at.timestamp() - time.time()) < 30

@@ -10,10 +10,10 @@ from raftd.lab.sim.cluster import SimCluster
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema.users import Login
+from raftd.server.attention.concerns import Attention
 from raftd.server.context import ServerContext
 from raftd.server.event_reporter import EventReporter
 from raftd.server.stats import own_status
-from raftd.web.dashboard.attention_list import Attention
 from raftd.web.dashboard.summary import (
     Summary,
     Viewer,

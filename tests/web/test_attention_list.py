@@ -13,7 +13,7 @@ from raftd.schema import operations as o
 from raftd.schema import users as g
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Login, Right
-from raftd.web.dashboard.attention_list import MAX_CONCERNS
+from raftd.server.attention.concerns import MAX_CONCERNS
 from tests.pauses import collect_like_a_node
 from tests.web.pages import Page, newest, open_page, put, run
 

@@ -13,7 +13,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema.figures import Figures
 from raftd.schema.policy import Policy, PolicyChange
-from raftd.web.dashboard.attention_rules import (
+from raftd.server.attention.rules import (
     BASELINE_S,
     NEW_DEATHS_S,
     TubeExamination,
@@ -61,6 +61,10 @@ class Case(Queue):
             recent=lambda tube: self.recent,
             between=lambda tube, *period: periods[period],
             find_reserved_ms=lambda tube: self.reserved_ms,
+            find_finished_ms=self.history.find_finished_ms,
+            find_ready_ms=self.history.find_ready_ms,
+            retries={},
+            losses=self.history.losses,
             errors=SimpleNamespace(find=lambda tube, now_ms: self.errors),
         )
         machine = self.machine

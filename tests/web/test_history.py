@@ -48,6 +48,17 @@ def test_figures_are_in_the_list_the_series_and_the_metrics():
     assert 0.19 < scrape(listener.node, "tube_run_seconds")["t 0.95"] < 0.25
 
 
+def test_metrics_cover_a_tube_without_workers():
+    cluster, listener = create_listener()
+    listener.request("POST", f"{TUBE}/jobs", {"body": "x"})
+    assert scrape(listener.node, "tube_jobs_added_total") == {"t": 1}
+    assert scrape(listener.node, "tube_stalled")["t"] == 0
+    listener.request("PUT", f"{TUBE}/policy", {"max_wait_s": 0.1})
+    cluster.run(200)
+    assert scrape(listener.node, "tube_max_wait_seconds") == {"t": 0.1}
+    assert scrape(listener.node, "tube_stalled")["t"] == 1
+
+
 def test_metrics_count_each_departure():
     _, listener = create_listener()
     attempt(listener, "finish")

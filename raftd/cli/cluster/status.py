@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, NoReturn
 
 import click
 import msgspec
 
+from raftd.cli.cluster.attention import describe_concerns
 from raftd.cli.support.argument_types import parse_endpoint
 from raftd.cli.support.cluster_options import ClusterClient, check_reply, cluster_options
 from raftd.cli.support.output import (
@@ -31,6 +32,8 @@ from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.raft.membership import format_nodes
 from raftd.schema.levels import MEMORY_LIMIT_LEVEL
 from raftd.wire.client import (
+    AttentionFound,
+    AttentionRequest,
     Holder,
     Members,
     MembersRequest,
@@ -63,6 +66,7 @@ _OPTIONAL_COLUMNS = (
     "term",
 )
 _REFRESH_INTERVAL_S = 1.0
+_MAX_CONCERNS = 3
 #: Names of the items in `jobs`, and in each row of `gateways`.
 _JOB_STATES = ("ready", "reserved", "delayed", "buried")
 _GATEWAY = ("node", "incarnation", "is_open", "clients")
@@ -109,6 +113,8 @@ def status(
     HOST:PORT is the client listener of a node. By default, show the nodes in --url. With --config,
     show all nodes in the file and all other members of their cluster.
 
+    The table is followed by the first lines of `raftd attention`.
+
     Exit with status 0 if all nodes reply.
     """
     if watch and form is not None:
@@ -122,7 +128,7 @@ def status(
         print_rows(as_fields(results), form, is_indented=True)
     else:
         console = create_console()
-        console.print(render(results, console.width))
+        console.print(render(results, console.width, _request_concerns(cluster, results)))
     raise SystemExit(0 if _replies(results) == results else 1)
 
 
@@ -131,13 +137,18 @@ def _watch(cluster: ClusterClient, addresses: list[HostPort]) -> NoReturn:
     from rich.live import Live
 
     console = create_console()
+
+    def render_now() -> RenderableType:
+        results = _collect(cluster, addresses)
+        return render(results, console.width, _request_concerns(cluster, results))
+
     # Poll, because nodes do not push status changes over the client protocol.
     while not console.is_terminal:
-        console.print(render(_collect(cluster, addresses), console.width))
+        console.print(render_now())
         time.sleep(_REFRESH_INTERVAL_S)
     with Live(console=console, auto_refresh=False) as live:
         while True:
-            live.update(render(_collect(cluster, addresses), console.width), refresh=True)
+            live.update(render_now(), refresh=True)
             time.sleep(_REFRESH_INTERVAL_S)
 
 
@@ -157,6 +168,21 @@ def _collect(cluster: ClusterClient, addresses: list[HostPort]) -> Results:
     return results | _request_all(
         cluster, [address for address in members if address not in results]
     )
+
+
+def _request_concerns(cluster: ClusterClient, results: Results) -> list[str]:
+    """Return the first lines of `raftd attention`, preferably from the leader."""
+    replies = _replies(results)
+    address = max(replies, key=lambda each: replies[each].role == "leader", default=None)
+    if address is None or replies[address].feature_level < AttentionRequest.since:
+        return []
+    try:
+        with cluster.connect_to(address) as connection:
+            found = check_reply(connection.send_request(AttentionRequest(1)).reply, AttentionFound)
+    except RaftdError as error:
+        return [printable(f"cannot determine what needs attention: {error}")]
+    lines = list(describe_concerns(found.concerns[:_MAX_CONCERNS], is_brief=True))
+    return lines + ["`raftd attention` lists more"] * (len(found.concerns) > _MAX_CONCERNS)
 
 
 def _replies(results: Results) -> dict[HostPort, DetailedStatus]:
@@ -263,8 +289,8 @@ def _row(address: HostPort, status: DetailedStatus, leader: Status | None) -> di
     }
 
 
-def render(results: Results, width: int) -> RenderableType:
-    """Return a table of the nodes at most `width` characters wide, followed by warnings."""
+def render(results: Results, width: int, concerns: Iterable[str] = ()) -> RenderableType:
+    """Return a table of the nodes at most `width` characters wide, then warnings and `concerns`."""
     from rich.console import Group
     from rich.text import Text
 
@@ -318,6 +344,7 @@ def render(results: Results, width: int) -> RenderableType:
     lines = [Text(printable(warning), style="red") for warning in warnings]
     if source := next((each for each in (leader, *replies) if each and each.largest), None):
         lines += (Text(printable(line)) for line in _describe_space(source))
+    lines += map(Text, concerns)
     return Group(_fit_table(rows, width), *lines) if rows else Group(*lines)
 
 

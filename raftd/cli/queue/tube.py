@@ -25,8 +25,11 @@ from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_GROUPS_LISTED
 from raftd.schema.figures import Figures
 from raftd.schema.policy import forms_cycle
+from raftd.schema.tube_purposes import is_internal
+from raftd.wire.client import FiguresFound, FiguresRequest
 from raftd.wire.policy_document import PolicyDocument, parse_document, to_document, to_policy
 from raftd.wire.tube_names import TUBE_NAME, is_tube_name
+from raftd.wire.validation import MAX_TUBES_PER_REQUEST
 
 if TYPE_CHECKING:
     from raftd.client import GroupStats, Stats, TubePolicy
@@ -402,41 +405,67 @@ def _format_difference(name: str, before: Any, after: Any) -> str:
 
 
 @click.command(short_help="List the tubes.")
+@click.option(
+    "--all", "-a", "lists_all", is_flag=True, help="Include the internal tubes of frameworks."
+)
 @json_rows("lines")
 @cluster_options()
-def tubes(form: JsonFormat | None, cluster: ClusterClient) -> None:
+def tubes(lists_all: bool, form: JsonFormat | None, cluster: ClusterClient) -> None:
     """List the tubes with the number of jobs in each state.
 
     If a tube has groups, a further column counts the jobs that their groups block. These jobs do
-    not count as ready.
+    not count as ready. The column `oldest` is the wait of the oldest ready or blocked job.
+
+    The table omits the tubes in which frameworks keep results, bindings, remote control commands
+    and events. JSON output always includes them.
 
     The columns `failed`, `wait` and `run` cover the last five minutes: the share of failed
     attempts, and the median and 95th percentile of the time from ready to reserved and from start
     to end. JSON output has them in `recent`.
     """
-    from raftd.client import Refused
-
-    found = list(cluster.client.tubes())
-    recent: dict[str, Figures] = {}
-    with suppress(Refused):  # an older node has no figures
-        recent = cluster.client.figures(*(stats.tube for stats in found))
+    every = list(cluster.client.tubes())
+    found = [row for row in every if lists_all or form is not None or not is_internal(row.tube)]
+    recent, waited_ms = _request_figures(cluster, [stats.tube for stats in found])
     if form is not None:
         print_rows((tube_fields(row) | {"recent": recent.get(row.tube)} for row in found), form)
         return
     blocked = ["blocked"] if any(stats.groups for stats in found) else []
     counts = ["ready", *blocked, "reserved", "delayed", "buried", "waiting"]
-    headings = ["tube", *counts, "failed", "wait", "run", "pause left"]
-    rows = (_tube_row(stats, counts, recent.get(stats.tube, Figures())) for stats in found)
+    headings = ["tube", *counts, "failed", "wait", "run", "oldest", "pause left"]
+    rows = (
+        _tube_row(stats, counts, recent.get(stats.tube, Figures()), waited_ms.get(stats.tube))
+        for stats in found
+    )
     print_table(build_table(headings, rows, right=headings[1:], has_rule=True))
+    if hidden := len(every) - len(found):
+        click.echo(f"internal tubes of frameworks: {hidden:,} (list them with --all)", err=True)
 
 
-def _tube_row(stats: Stats, counts: list[str], figures: Figures) -> list[str]:
+def _request_figures(
+    cluster: ClusterClient, names: list[str]
+) -> tuple[dict[str, Figures], dict[str, int]]:
+    """Return the recent figures of the tubes, and the waits of their oldest jobs."""
+    recent: dict[str, Figures] = {}
+    waited_ms: dict[str, int] = {}
+    with suppress(CommandRefused):  # an older node has no figures
+        for start in range(0, len(names), MAX_TUBES_PER_REQUEST):
+            request = FiguresRequest(1, names[start : start + MAX_TUBES_PER_REQUEST])
+            found = cluster.request(request, FiguresFound)
+            recent |= found.tubes
+            waited_ms |= found.waited_ms
+    return recent, waited_ms
+
+
+def _tube_row(
+    stats: Stats, counts: list[str], figures: Figures, waited_ms: int | None
+) -> list[str]:
     return [
         stats.tube,
         *(f"{getattr(stats, name):,}" for name in counts),
         "" if figures.failed_share is None else f"{figures.failed_share:.1%}",
         _format_percentiles(figures.wait_p50_s, figures.wait_p95_s),
         _format_percentiles(figures.run_p50_s, figures.run_p95_s),
+        "" if waited_ms is None else _format_time(waited_ms / 1000),
         format_pause(stats.pause_left),
     ]
 

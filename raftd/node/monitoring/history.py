@@ -21,6 +21,7 @@ from raftd.node.monitoring.ended_jobs import HEAD_BYTES, MAX_ENDED_JOBS, EndedJo
 from raftd.node.monitoring.figures import HistoryPoint, JobTally, combine, count_buckets
 from raftd.node.monitoring.job_counts import TubeChanges, sum_changes
 from raftd.node.monitoring.job_events import JobEventBuffer
+from raftd.node.monitoring.losses import Losses
 from raftd.node.monitoring.recent_errors import ErrorKind
 from raftd.node.monitoring.series import (
     FIELDS,
@@ -86,11 +87,12 @@ class TubeSeries(Struct):
 
 
 class SavedNode(Struct, array_like=True, tag=1):
-    """The part of a saved history that does not belong to a tube."""
+    """The part of a saved history that does not belong to the series of a tube."""
 
     samples: int
     periods: list[tuple[int, int]]
     series: list[SavedSeries]
+    losses: dict[str, Losses] = {}
 
 
 class SavedErrors(Struct, array_like=True, tag=2):
@@ -130,7 +132,10 @@ class NodeHistory:
         #: Values of the last sample by field.
         self.newest: dict[str, float] = {}
         self.errors = events.observer.errors
+        self.losses = events.observer.losses
         self.retries = events.observer.retries
+        self.find_ready_ms = events.observer.find_ready_ms
+        self.find_started_ms = events.observer.find_started_ms
         self._observer = events.observer
         self._machine = machine
         self._clock_ms = clock_ms
@@ -224,7 +229,9 @@ class NodeHistory:
         history.add(tally, retention)
         history.add_jobs(new.done, new.ended, retention)
         reserved_ms = machine.now_ms if new.taken else old.reserved_ms if old is not None else 0
-        self._insert(PackedTube(name, sample, new.added, new.removed, reserved_ms, history.pack()))
+        finished_ms = max(new.finished_ms, old.finished_ms if old is not None else 0)
+        counts = new.added, new.removed
+        self._insert(PackedTube(name, sample, *counts, reserved_ms, history.pack(), finished_ms))
         self._recent.pop(name, None)
 
     def _insert(self, tube: PackedTube) -> None:
@@ -250,11 +257,13 @@ class NodeHistory:
     @property
     def size_bytes(self) -> int:
         """An upper bound for the size of the saved history."""
-        return self._tube_bytes + 8_000 * len(self.errors.kinds) + 220 * len(self.retries) + 250_000
+        rows = len(self.retries) + len(self.losses.tubes)
+        return self._tube_bytes + 8_000 * len(self.errors.kinds) + 240 * rows + 250_000
 
     def save(self) -> Iterator[SavedPart]:
         """Yield the history in small parts. Encode each part before the next sample."""
-        yield SavedNode(self.samples, self._periods, [series.save() for series in self.series])
+        saved = [series.save() for series in self.series]
+        yield SavedNode(self.samples, self._periods, saved, self.losses.tubes)
         yield SavedRetries(dict(self.retries))
         kinds = list(self.errors.kinds.values())
         for start in range(0, len(kinds), _ITEMS_PER_PART):
@@ -268,6 +277,7 @@ class NodeHistory:
         match part:
             case SavedNode():
                 self.samples, self._periods = part.samples, part.periods
+                self.losses.load(part.losses)
                 for series, saved in zip(self.series, part.series, strict=True):
                     series.load(saved)
             case SavedErrors():
@@ -310,6 +320,11 @@ class NodeHistory:
         """Return the approximate log time of a tube's last reservation, or 0 if it is unknown."""
         history = self._tubes.get(tube)
         return history.reserved_ms if history is not None else 0
+
+    def find_finished_ms(self, tube: str) -> int:
+        """Return the log time at which a tube last completed a job, or 0 if it is unknown."""
+        sources = self._tubes, self._unsampled, self._observer.outcomes.pending
+        return max((source[tube].finished_ms for source in sources if tube in source), default=0)
 
     def recent(self, tube: str) -> Figures:
         """Return the figures of a tube in the current minute and the four minutes before it."""

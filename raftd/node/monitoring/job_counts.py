@@ -52,6 +52,11 @@ class TubeChanges:
     def removed(self) -> int:
         return self.gone + self.moved_out
 
+    @property
+    def finished_ms(self) -> int:
+        """The log time at which the last job was completed, or 0."""
+        return self.done[-1][1] if self.done else 0
+
 
 def sum_changes(changes: Iterable[TubeChanges], name: str) -> int:
     return sum(map(attrgetter(name), changes))
@@ -112,7 +117,7 @@ class Outcomes:
         sizes = {
             name: size
             for name, new in pending.items()
-            if (size := new.taken + new.completed + new.failed) and name not in tubes
+            if (size := new.put + new.taken + new.completed + new.failed) and name not in tubes
         }
         for name in nlargest(room, sizes, key=sizes.__getitem__):
             if len(tubes) == MAX_METRIC_TUBES:

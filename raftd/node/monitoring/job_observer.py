@@ -18,6 +18,7 @@ from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import NO_NODE, Wait
 from raftd.jobs.model.tube import Tube
+from raftd.jobs.sessions.waits import find_running_since_ms
 from raftd.jobs.state import MeasurementListener
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.tracking.error_kinds import find_last_error
@@ -31,6 +32,7 @@ from raftd.node.monitoring.ended_jobs import (
 )
 from raftd.node.monitoring.figures import BOUNDS_MS
 from raftd.node.monitoring.job_counts import Outcomes, TubeChanges
+from raftd.node.monitoring.losses import RecentLosses
 from raftd.node.monitoring.recent_errors import RecentErrors
 from raftd.schema.operations import AttemptReport
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
@@ -64,11 +66,12 @@ _REMOVALS = {
 
 
 class JobObserver(MeasurementListener):
-    """The receiver of job events. It records them in `outcomes.pending` and in `errors`."""
+    """The receiver of job events. It records them in `outcomes.pending`, `errors` and `losses`."""
 
     def __init__(self, machine: StateMachine) -> None:
         self.outcomes = Outcomes()
         self.errors = RecentErrors()
+        self.losses = RecentLosses()
         #: The description of each dropped set, and the resource that it has lacked.
         self.dropped_sets: deque[tuple[str, str]] = deque(maxlen=MAX_DROPPED_SETS)
         #: For the job of a framework's retry: the number of earlier attempts, and the last error
@@ -89,6 +92,15 @@ class JobObserver(MeasurementListener):
         self._ready_times: OrderedDict[int, int] = OrderedDict()
         #: The token and the duration of the last attempt that ended without success.
         self._last_run: tuple[int, int | None] = (0, None)
+
+    def find_ready_ms(self, job: Job) -> int:
+        """Return the log time since which a job is ready, or an earlier time if that is unknown."""
+        return self._ready_times.get(job.id, job.created_ms + job.activity.delay_ms)
+
+    def find_started_ms(self, job: Job) -> int | None:
+        """Return the log time at which a reserved job started, or None while it is prefetched."""
+        reserved_ms = find_running_since_ms(self._machine, job)
+        return reserved_ms and max(reserved_ms, self._starts.get(job.token, 0))
 
     def job_reserved(self, job: Job) -> None:
         now_ms, activity, starts = self._machine.now_ms, job.activity, self._starts
@@ -141,8 +153,13 @@ class JobObserver(MeasurementListener):
         if kind in _REMOVALS:
             changes.gone += 1
             self._job_ended(job, _REMOVALS[kind], changes)
+            if kind in (JobEventKind.EXPIRED, JobEventKind.DROPPED) and not job.tube.is_temporary:
+                self.losses.add(name, kind is JobEventKind.EXPIRED, now_ms)
         elif kind is JobEventKind.DEAD:
-            changes = self.outcomes.pending[self._machine.policy_record(job).origin]
+            record = self._machine.policy_record(job)
+            if record.dead_reason in ("expired", "overflow"):
+                self.losses.add(record.origin, record.dead_reason == "expired", now_ms)
+            changes = self.outcomes.pending[record.origin]
             changes.died += 1
             self._job_ended(job, "dead", changes)
         elif job.state is JobState.BURIED:
@@ -181,8 +198,9 @@ class JobObserver(MeasurementListener):
         if outcome == "done":
             changes.completed += 1
             return
-        changes.failed += 1
-        self.errors.add(tube, id, report.task, report.error, report.traceback, machine.now_ms)
+        if outcome == "failed" or error:  # a task that polls requests retries without an error
+            changes.failed += 1
+            self.errors.add(tube, id, report.task, report.error, report.traceback, machine.now_ms)
         retry = machine.jobs.get(report.retry)
         if retry is not None and retry.tube.name == tube:
             self.retries[retry.id] = report.attempts, error.encode()[:MAX_FAILED_ATTEMPT_LENGTH]

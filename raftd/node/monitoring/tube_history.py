@@ -20,7 +20,7 @@ from raftd.node.monitoring.recent_errors import RECENT_MINUTES
 #: The samples per step of each resolution: 5 seconds, 1 and 10 minutes, 1 and 12 hours.
 STEPS = (1, 12, 120, 720, 8_640)
 #: The memory for a `PackedTube`, its name, its dictionary entry and its cached figures, in bytes.
-_OVERHEAD_BYTES = 550
+_OVERHEAD_BYTES = 590
 
 _encode = msgpack.Encoder().encode
 _decode_items = msgpack.Decoder(list[Raw]).decode
@@ -134,7 +134,8 @@ class PackedTube(Struct, array_like=True, gc=False):
     """An encoded `TubeHistory`, and the values that are read for many tubes at a time.
 
     `added` and `removed` are the counts of sample number `sample`, the last with events.
-    `reserved_ms` is about the log time of the last reservation, or 0.
+    `reserved_ms` is about the log time of the last reservation, and `finished_ms` that of the last
+    completed job, or 0.
     """
 
     name: str
@@ -143,6 +144,7 @@ class PackedTube(Struct, array_like=True, gc=False):
     removed: int
     reserved_ms: int
     data: bytes
+    finished_ms: int = 0
 
     @property
     def size_bytes(self) -> int:

@@ -204,6 +204,10 @@ class ClientProtocol(HelloProtocol):
             case w.SnapshotsRequest():
                 problems = partial(describe_problems, node, self._context, self.permissions)
                 self.session.local(problems, self._start_request(id), LONG_REPLY_STEPS)
+            case w.AttentionRequest():
+                assert self._context.attention is not None
+                report = Deferred.fromCoroutine(self._context.attention.report(self.permissions))
+                report.addCallback(self._start_request(id), 0)
             case w.MembersRequest():
                 self.session.local(partial(describe_members, node), self._start_request(id))
             case w.BackupRequest():
@@ -544,6 +548,7 @@ REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
             w.GroupsRequest,
             w.FiguresRequest,
             w.ErrorsRequest,
+            w.AttentionRequest,
             w.ChildResultsRequest,
             w.NextRequest,
             w.TubesRequest,

@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from raftd.jobs.auth.permissions import Need
 from raftd.jobs.auth.users import User
@@ -25,12 +26,13 @@ from raftd.jobs.sessions.waits import find_running_since_ms
 from raftd.jobs.tracking import attempts
 from raftd.jobs.workflows import parents_and_replacements
 from raftd.jobs.workflows.groups import find_next
-from raftd.limits import MAX_CHILDREN_SCANNED, MAX_COUNTED_JOBS
+from raftd.limits import MAX_CHILDREN_SCANNED, MAX_CLOCK_SKEW_MS, MAX_COUNTED_JOBS
 from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.state import NodeState
 from raftd.schema.operations import Selection
 from raftd.schema.replies import NotAuthorized
 from raftd.schema.users import ALL_TUBES, Grant, Quota, Right
+from raftd.server.attention.progress import TubeProgress
 from raftd.server.auth.read_permissions import (
     Permissions,
     PermissionsGetter,
@@ -244,12 +246,30 @@ def _describe_tube(tube: Tube, now_ms: int) -> w.TubeInfo:
 
 
 def _find_figures(view: _View, read: w.FiguresRequest) -> w.FiguresFound:
-    names = filter(view.permissions.readable.__contains__, read.tubes[:MAX_TUBES_PER_REQUEST])
-    return w.FiguresFound({name: view.node.history.recent(name) for name in names})
+    machine, history, readable = view.machine, view.node.history, view.permissions.readable
+    names = [name for name in read.tubes[:MAX_TUBES_PER_REQUEST] if name in readable]
+    waited_ms = {}
+    for tube in filter(None, map(machine.tubes.get, names)):
+        if (waited_s := TubeProgress(machine, history, tube, view.now_ms).waited_s) is not None:
+            waited_ms[tube.name] = round(waited_s * 1000)
+    return w.FiguresFound({name: history.recent(name) for name in names}, waited_ms)
+
+
+def _find_errors(view: _View, read: w.ErrorsRequest) -> w.ErrorsFound:
+    """Return the errors in wall time. After a boot with a wrong clock, log time stays ahead."""
+    ahead_ms = view.now_ms - view.permissions.node.wall_clock.wall_ms
+    if abs(ahead_ms) <= MAX_CLOCK_SKEW_MS:  # keep the times stable between requests
+        ahead_ms = 0
+    return w.ErrorsFound(
+        [
+            replace(kind, first_ms=kind.first_ms - ahead_ms, last_ms=kind.last_ms - ahead_ms)
+            for kind in describe_errors(view.node, read.tube, view.now_ms)
+        ]
+    )
 
 
 def describe_errors(node: NodeState, tube: str, now_ms: int) -> list[w.ErrorInfo]:
-    """Return the kinds of errors that the node has seen in a tube."""
+    """Return the kinds of errors that the node has seen in a tube, in log time."""
     return [
         w.ErrorInfo(
             kind.id,
@@ -424,10 +444,7 @@ READS: dict[type, _Read] = {
     ),
     w.ChildResultsRequest: _Read(_find_child_results, lambda machine: 10 * MAX_CHILDREN_SCANNED),
     w.FiguresRequest: _Read(_find_figures, lambda machine: MAX_COUNTED_JOBS),
-    w.ErrorsRequest: _Read(
-        lambda view, read: w.ErrorsFound(describe_errors(view.node, read.tube, view.now_ms)),
-        lambda machine: MAX_EVENTS_LISTED,
-    ),
+    w.ErrorsRequest: _Read(_find_errors, lambda machine: MAX_EVENTS_LISTED),
     w.TubeRequest: _Read(_find_tube),
     w.TubesRequest: _Read(
         _find_tubes, lambda machine: estimate_scan_steps(machine, len(machine.tubes))

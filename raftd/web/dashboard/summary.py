@@ -21,11 +21,11 @@ from raftd.common.clock import Clock
 from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, count_stored_results
 from raftd.node.node import Node
+from raftd.server.attention.concerns import FIRST_REPLY_S, Attention, AttentionView
+from raftd.server.attention.symptoms import Symptom
 from raftd.server.auth.read_permissions import Permissions
 from raftd.server.event_reporter import EventReporter
 from raftd.server.runtime.slices import run_in_slices
-from raftd.web.dashboard.attention_list import Attention, AttentionView
-from raftd.web.dashboard.attention_rules import Symptom
 from raftd.web.dashboard.workers import WorkerView, list_workers
 from raftd.web.http.routing import read_query, route
 from raftd.web.http.site import HttpRequest
@@ -51,8 +51,6 @@ MAX_PAGE_CPU_SHARE = 0.02
 MAX_ROLE_CHANGES = 20
 #: Seconds after which an unresponsive member is shown as disconnected.
 MEMBER_TIMEOUT_S = 3.0
-#: Seconds to wait for a member's first reply before showing it as disconnected.
-FIRST_REPLY_S = 1.0
 #: Seconds after which a stalled stream is closed.
 STALL_TIMEOUT_S = 30.0
 
@@ -252,7 +250,7 @@ class Summary:
         viewer = self._due.popleft()
         if self._due:
             self._clock.callLater(0, self._update_next)
-        if viewer.is_open and viewer.view.attention:
+        if viewer.is_open and (viewer.view.attention or viewer.view.tube):
             self._attention.refresh(partial(self._schedule_update, self._viewers))
         if viewer.is_open and viewer.view.limit:
             self._table.refresh(self._node.machine, viewer.view.sort, partial(self._update, viewer))
@@ -319,7 +317,7 @@ class Summary:
             selected.workers, selected.worker_list = list_workers(
                 machine, node.job_events, tube, with_users=permissions.is_operator
             )
-            selected.symptoms = self._attention.find_symptoms(tube, permissions)
+            selected.symptoms = self._attention.find_symptoms(tube.name, permissions)
         cluster, statuses = cluster_view(node), self._find_statuses()
         nodes = self._nodes(cluster, statuses)
         polled = {row.node: statuses.get(row.node) for row in nodes if row.is_heard is not None}

@@ -1,4 +1,4 @@
-// What needs attention. The node finds and words the symptoms (`dashboard/attention_rules.py`).
+// What needs attention. The node finds and words the symptoms (`raftd/server/attention`).
 
 import { h } from "./h.js";
 import { link, mark, quiet, tubeAddress } from "./parts.js";
@@ -12,6 +12,10 @@ const KINDS = {
   "no-workers": ["No workers", "history", "Show the history"],
   failures: ["Failing", "errors", "Show the errors"],
   held: ["Group held", "groups", "Show the groups"],
+  stalled: ["Stalled", "history", "Show the history"],
+  lost: ["Jobs lost", "history", "Show the history"],
+  late: ["Long wait", "history", "Show the times"],
+  stuck: ["Stuck job", "history", "Show the history"],
   slow: ["Slow", "history", "Show the times"],
   growing: ["Growing", "history", "Show the history"],
   schedule: ["Missed runs"],

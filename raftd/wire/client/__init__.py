@@ -10,6 +10,7 @@ modules have the messages of one subject each. Other packages import all names f
 
 from __future__ import annotations
 
+from raftd.wire.client.attention import AttentionFound, AttentionRequest, ConcernInfo, SymptomInfo
 from raftd.wire.client.backups import (
     BackupJobRequest,
     BackupReply,
@@ -121,6 +122,8 @@ __all__ = [
     "AddMemberRequest",
     "Answer",
     "AttachedHello",
+    "AttentionFound",
+    "AttentionRequest",
     "AuditFound",
     "AuditRecord",
     "AuditRequest",
@@ -135,6 +138,7 @@ __all__ = [
     "Chunk",
     "ChunkRequest",
     "ClientHello",
+    "ConcernInfo",
     "CountRequest",
     "Counted",
     "Done",
@@ -186,6 +190,7 @@ __all__ = [
     "SnapshotsRequest",
     "Status",
     "StatusRequest",
+    "SymptomInfo",
     "TokenInfo",
     "TransferRequest",
     "TubeInfo",

@@ -9,6 +9,7 @@ import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
 from raftd.schema.replies import AccessChanged, AccessRefused, OperationReply, TakenOver
+from raftd.wire.client.attention import AttentionFound, AttentionRequest
 from raftd.wire.client.backups import (
     BackupJobRequest,
     BackupReply,
@@ -117,6 +118,7 @@ Request = (
     | FindRequest
     | StatusRequest
     | SnapshotsRequest
+    | AttentionRequest
     | TransferRequest
     | MembersRequest
     | AddMemberRequest
@@ -138,6 +140,7 @@ NodeReply = (
     | PoliciesFound
     | Status
     | SnapshotFailures
+    | AttentionFound
     | NoSpace
     | Failed
     | Done

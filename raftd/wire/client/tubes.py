@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
+
+import msgspec
 
 from raftd.schema.figures import Figures
+from raftd.schema.levels import Since
 from raftd.schema.policy import Policy
 from raftd.wire.client.base import BaseMessage, BaseRequest
 
@@ -126,11 +129,15 @@ class FiguresRequest(BaseRequest, frozen=True, tag=43):
 
 
 class FiguresFound(BaseMessage, frozen=True, tag=67):
-    """The figures of the last four to five minutes, for the tubes that the client can read."""
+    """The figures of the last four to five minutes, for the tubes that the client can read.
+
+    `waited_ms` is the wait of the oldest ready or blocked job, for the tubes that have one.
+    """
 
     since = 9
 
     tubes: dict[str, Figures]
+    waited_ms: Annotated[dict[str, int], Since(10)] = msgspec.field(default_factory=dict)
 
 
 class ErrorsRequest(BaseRequest, frozen=True, tag=44):
@@ -142,7 +149,7 @@ class ErrorsRequest(BaseRequest, frozen=True, tag=44):
 
 
 class ErrorInfo(BaseMessage, frozen=True):
-    """The failed attempts with one kind of error. `first_ms` and `last_ms` are log time.
+    """The failed attempts with one kind of error. `first_ms` and `last_ms` are Unix time.
 
     `recent` counts the last five minutes, and `tasks` counts by task name. `job`, `error` and
     `traceback` belong to the last failure.

@@ -505,6 +505,7 @@ REQUESTS: dict[type, tuple[Need, Callable[[NodeWithUsers], w.Request]]] = {
     w.GroupsRequest: (READ, lambda node: w.GroupsRequest(1, TUBE)),
     w.FiguresRequest: (READ, lambda node: w.FiguresRequest(1, [TUBE])),
     w.ErrorsRequest: (READ, lambda node: w.ErrorsRequest(1, TUBE)),
+    w.AttentionRequest: (USER, lambda node: w.AttentionRequest(1)),
     w.ChildResultsRequest: (READ, lambda node: w.ChildResultsRequest(1, _open_parent(node))),
     w.WhoAmIRequest: (USER, lambda node: w.WhoAmIRequest(1)),
     w.MembersRequest: (USER, lambda node: w.MembersRequest(1)),

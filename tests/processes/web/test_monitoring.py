@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from raftd.client import Client
 from raftd.testing.local_cluster import free_ports, wait_for
+from tests.client.harness import url
 from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster
 from tests.processes.web.harness import get, get_metrics
@@ -38,6 +40,8 @@ def test_metrics_in_alerts_panels_and_manual_exist(tmp_path):
         leader = cluster.leader()
         client = cluster.client(leader)
         assert client.reserve_and_delete(client.put(b"x"))
+        with Client(url(cluster)) as queue:
+            queue.set_policy("night", {"max_wait_s": 60})
         wait_for(
             lambda: ("raftd_clock_ahead_seconds", ()) in get_metrics(cluster, leader),
             description="the comparison of the clocks",
@@ -77,6 +81,16 @@ def test_metrics_report_connections_draining_and_refused_nodes(tmp_path):
 @pytest.mark.parametrize("command", ["check config prometheus.yml", "test rules alerts-test.yml"])
 def test_promtool_accepts_the_files(command):
     subprocess.run(["promtool", *command.split()], cwd=MONITORING, check=True)
+
+
+@needs_prometheus
+def test_promtool_accepts_the_metrics(tmp_path):
+    with ProcessCluster(tmp_path, 1) as cluster:
+        client = cluster.client(cluster.leader())
+        assert client.reserve_and_delete(client.put(b"x"))
+        text = get(cluster, 1, "/metrics")[-1]
+    assert b'quantile="0.95"' in text
+    subprocess.run(["promtool", "check", "metrics"], input=text, check=True)
 
 
 def test_every_alert_is_tested():

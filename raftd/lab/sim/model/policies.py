@@ -41,6 +41,7 @@ _FIELDS = (
     "group_concurrency",
     "ordered",
     "holds",
+    "max_wait",
 )
 #: Policies that the simulated clients set, as arguments of `Policy`.
 EXAMPLES: tuple[dict[str, Any], ...] = (
@@ -59,7 +60,7 @@ EXAMPLES: tuple[dict[str, Any], ...] = (
         "backoff_factor": 3_000,
         "backoff_max_ms": 2_000,
     },
-    {"time_limit_ms": 800, "max_attempts": 2, "dead_letter": "dead"},
+    {"time_limit_ms": 800, "max_attempts": 2, "dead_letter": "dead", "max_wait_ms": 500},
 )
 #: Policies for groups, which the clients set with a separate request.
 GROUP_EXAMPLES: tuple[dict[str, Any], ...] = (

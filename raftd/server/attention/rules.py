@@ -1,32 +1,34 @@
-"""The rules that decide what needs attention, and the sentences that describe it.
-
-A symptom is reported only if it is unlikely to be noise: with thousands of tubes, a rule that errs
-once in a thousand would always show a false alarm. `docs/dashboard.md` lists the thresholds.
-"""
+"""The rules for the limits, failures and backlog of a tube, for schedules and for nodes."""
 
 from __future__ import annotations
 
 from functools import cached_property
 from itertools import chain, islice
 from math import inf, sqrt
-from typing import Literal
-
-from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.largest_holders import NEAR_LIMIT_SHARE
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.model.job import Job
 from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.history import NodeHistory
 from raftd.node.monitoring.overload import Overload
 from raftd.schema.figures import Figures
 from raftd.schema.policy import NO_POLICY
-from raftd.web.v1.tube_listing import find_oldest_ready
+from raftd.server.attention.progress import MIN_WAIT_S, TubeProgress
+from raftd.server.attention.symptoms import (
+    Level,
+    Symptom,
+    format_count,
+    format_seconds,
+    format_share,
+    shorten,
+)
 from raftd.wire.peer import PeerStatusReply
 
 #: The baseline of a tube is the hour before its recent figures. Both values are in seconds ago.
 BASELINE_S = (3_900, 300)
-#: Seconds for which dead jobs count as new.
+#: Seconds for which dead jobs count as new, and over which the failures of a quiet tube add up.
 NEW_DEATHS_S = 3_600
 #: The minimum number of recent failures, and their minimum share if it has risen.
 MIN_FAILURES = 5
@@ -38,10 +40,6 @@ HIGH_SHARE = 0.2
 SLOWDOWN = 3
 MIN_SLOW_RUN_S = 0.5
 MIN_TIMED_ATTEMPTS = 10
-#: Seconds after which a ready job counts as waiting.
-MIN_WAIT_S = 30
-#: Seconds without a reservation after which workers that poll count as gone.
-MIN_IDLE_S = 60
 #: The minimum growth of a backlog, in jobs and as a share of the new jobs.
 MIN_GROWTH = 10
 MIN_GROWTH_SHARE = 0.05
@@ -57,40 +55,13 @@ FULL_SHARE = 0.95
 MAX_GROUPS_SCANNED = 5_000
 #: Seconds for which a schedule must have missed its occurrences.
 MIN_MISSED_S = 60
-_MAX_QUOTED_CHARACTERS = 120
-
-Level = Literal["critical", "warning", "notice"]
-Kind = Literal[
-    "node-down",
-    "node-limit",
-    "full",
-    "no-workers",
-    "failures",
-    "held",
-    "slow",
-    "growing",
-    "schedule",
-    "dead",
-    "draining",
-]
-
-
-class Symptom(Struct, gc=False):
-    """A sign of trouble. `text` states it, and `detail` adds its cause or consequence. `jobs`: the
-    number of affected jobs. `job`: the id of the job that causes it, or null."""
-
-    kind: Kind
-    level: Level
-    text: str
-    detail: str = ""
-    jobs: int = 0
-    job: int | None = None
 
 
 class TubeExamination:
     """The rules for a tube. Figures are computed only when a rule needs them.
 
     `free_memory_bytes` is the room below the cluster's memory limit, or None if it is not known.
+    `running` is the tube's job that was reserved first.
     """
 
     def __init__(
@@ -100,6 +71,7 @@ class TubeExamination:
         tube: Tube,
         now_ms: int,
         free_memory_bytes: int | None = None,
+        running: Job | None = None,
     ) -> None:
         self._machine = machine
         self._history = history
@@ -108,18 +80,23 @@ class TubeExamination:
         self._free_memory_bytes = free_memory_bytes
         self._policy = tube.policy or NO_POLICY
         self._recent = history.recent(tube.name)
-        # Dead letters are not meant to be reserved.
-        self._backlog = tube.unblocked - (tube.dead and max(0, tube.dead - len(tube.buried)))
-        self._waited_s = self._find_wait_s() if self._backlog > 0 else 0.0
+        self._progress = TubeProgress(machine, history, tube, now_ms, running)
+        self._backlog = self._progress.backlog
 
     def find_symptoms(self) -> list[Symptom]:
         """Return the symptoms, with causes before their effects."""
-        full, failures = self._check_limit(), self._check_failures()
+        full, held = self._check_limit(), self._check_groups()
+        failures = self._check_failures() or self._check_rare_failures()
+        wait, stuck = self._progress.check_wait(), self._progress.check_stuck_job()
+        if wait is not None and held is not None and wait.job == held.job:
+            wait = None
         found = (
             full,
-            self._check_workers(),
             failures,
-            self._check_groups(),
+            held,
+            wait,
+            self._progress.check_losses(),
+            None if wait and stuck and stuck.level == "notice" else stuck,
             self._check_running_time(),
             None if full else self._check_backlog(),
             self._check_deaths(names_error=failures is None),
@@ -134,27 +111,24 @@ class TubeExamination:
     def _baseline(self) -> Figures:
         return self._history.between(self._tube.name, *BASELINE_S)
 
-    @property
-    def _is_paused(self) -> bool:
-        return self._tube.pause_until_ms > self._now_ms
-
-    def _find_wait_s(self) -> float:
-        job = find_oldest_ready(self._machine, self._tube)
-        return (self._now_ms - job.created_ms - job.activity.delay_ms) / 1000 if job else 0.0
+    @cached_property
+    def _hour(self) -> Figures:
+        return self._history.between(self._tube.name, NEW_DEATHS_S)
 
     def _check_limit(self) -> Symptom | None:
         tube, policy = self._tube, self._policy
         if tube.policy is None or tube.jobs == tube.reserved:
             return None
         if 0 < policy.max_jobs * FULL_SHARE <= tube.jobs:
-            usage = f"{tube.jobs:,} of {_count(policy.max_jobs, 'job')} (max_jobs)"
+            usage = f"{tube.jobs:,} of {format_count(policy.max_jobs, 'job')} (max_jobs)"
         elif 0 < policy.max_bytes * FULL_SHARE <= tube.bytes:
             usage = f"{tube.bytes:,} of {policy.max_bytes:,} bytes (max_bytes)"
         else:
             return None
         level: Level
         if policy.overflow == "reject":
-            effect, level = "New jobs are rejected at the limit.", "critical"
+            effect = "New jobs are rejected at the limit."
+            level = "warning" if self._progress.is_within_declared_wait else "critical"
         elif self._recent.added:
             fate = "dropped" if policy.overflow == "drop_oldest" else "dead-lettered"
             effect, level = f"The oldest jobs are {fate} to make room.", "warning"
@@ -162,28 +136,6 @@ class TubeExamination:
             return None
         detail = f"{effect} {self._describe_brake()}".strip()
         return Symptom("full", level, f"The tube is full: {usage}.", detail, tube.jobs)
-
-    def _check_workers(self) -> Symptom | None:
-        tube = self._tube
-        if self._waited_s < MIN_WAIT_S or tube.waiters or tube.reserved:
-            return None
-        reserved_ms = self._history.find_reserved_ms(tube.name)
-        idle_s = (self._now_ms - reserved_ms) / 1000 if reserved_ms else inf
-        if (
-            self._is_paused
-            or tube.is_limited
-            or idle_s < MIN_IDLE_S
-            or _count_attempts(self._minute)
-        ):
-            return None
-        text = (
-            f"No worker is taking jobs: {self._backlog:,} waiting, the oldest for "
-            f"{_duration(self._waited_s)}."
-        )
-        if not reserved_ms:
-            return Symptom("no-workers", "warning", text, jobs=self._backlog)
-        detail = f"The last job was reserved {_duration(idle_s)} ago."
-        return Symptom("no-workers", "critical", text, detail, self._backlog)
 
     def _check_failures(self) -> Symptom | None:
         failed, attempts = self._recent.failed, _count_attempts(self._recent)
@@ -193,19 +145,33 @@ class TubeExamination:
         has_risen = usual is not None and _has_risen(self._recent, self._baseline)
         if not has_risen and share < HIGH_SHARE:
             return None
-        change = f", up from {_percent(usual or 0)}" if has_risen else ""
-        text = f"{_percent(share)} of the attempts fail ({failed:,} of {attempts:,}){change}."
+        change = f", up from {format_share(usual or 0)}" if has_risen else ""
+        text = f"{format_share(share)} of the attempts fail ({failed:,} of {attempts:,}){change}."
         is_critical = share >= (HIGH_SHARE / 2 if has_risen else 1 / 2)
+        if self._progress.is_within_declared_wait and not has_risen and self._recent.completed:
+            is_critical = False
         level: Level = "critical" if is_critical else "warning"
         return Symptom("failures", level, text, self._describe_error(), failed)
+
+    def _check_rare_failures(self) -> Symptom | None:
+        """Report failures that are too far apart for `_check_failures`, until a job finishes."""
+        kinds = self._history.errors.find(self._tube.name, self._now_ms)
+        finished_ms = self._history.find_finished_ms(self._tube.name)
+        if not any(kind.last_ms > finished_ms for kind in kinds):
+            return None
+        failed, attempts = self._hour.failed, _count_attempts(self._hour)
+        if failed < max(MIN_FAILURES, attempts / 2):
+            return None
+        text = f"{failed:,} of {attempts:,} attempts failed in the last hour."
+        return Symptom("failures", "warning", text, f"Error: {shorten(kinds[0].title)}", failed)
 
     def _describe_error(self) -> str:
         kinds = self._history.errors.find(self._tube.name, self._now_ms)
         if not kinds or not kinds[0].count_recent(self._now_ms):
             return ""
         tasks = kinds[0].tasks
-        task = f" in {_shorten(next(iter(tasks)))}" if len(tasks) == 1 else ""
-        return f"Most frequent error{task}: {_shorten(kinds[0].title)}"
+        task = f" in {shorten(next(iter(tasks)))}" if len(tasks) == 1 else ""
+        return f"Most frequent error{task}: {shorten(kinds[0].title)}"
 
     def _check_groups(self) -> Symptom | None:
         groups = self._tube.groups
@@ -218,7 +184,8 @@ class TubeExamination:
         worst = max(held.values(), key=lambda group: group.blocked)
         blocked = sum(group.blocked for group in held.values())
         others = f" and {len(held) - 1:,} more are" if len(held) > 1 else " is"
-        text = f"The group “{_shorten(worst.name)}”{others} held: {_count(blocked, 'job')} blocked."
+        jobs = format_count(blocked, "job")
+        text = f"The group “{shorten(worst.name)}”{others} held: {jobs} blocked."
         detail = f"Job {worst.held_by} is dead or buried. Replay or delete it to release the group."
         return Symptom("held", "critical", text, detail, blocked, worst.held_by)
 
@@ -226,7 +193,7 @@ class TubeExamination:
         median_s = self._recent.run_p50_s or 0
         if median_s < MIN_SLOW_RUN_S or _count_attempts(self._recent) < MIN_TIMED_ATTEMPTS:
             return None
-        usual, is_waiting = self._baseline, self._waited_s >= MIN_WAIT_S
+        usual, is_waiting = self._baseline, self._progress.is_waiting
         if usual.run_p50_s is None or _count_attempts(usual) < MIN_TIMED_ATTEMPTS:
             return None
         # In a tube with fast and slow tasks, the median can jump from one kind to the other.
@@ -234,23 +201,28 @@ class TubeExamination:
         if median_s < SLOWDOWN * usual.run_p50_s or (is_known_time and not is_waiting):
             return None
         text = (
-            f"Jobs run more slowly: the median is {_duration(median_s)}, up from "
-            f"{_duration(usual.run_p50_s)}."
+            f"Jobs run more slowly: the median is {format_seconds(median_s)}, up from "
+            f"{format_seconds(usual.run_p50_s)}."
         )
         detail = "Check the services that the jobs use, and recent deployments."
         return Symptom("slow", "critical" if is_waiting else "warning", text, detail, self._backlog)
 
     def _check_backlog(self) -> Symptom | None:
         recent, backlog = self._recent, self._backlog
-        if backlog < MIN_GROWTH or self._waited_s < MIN_WAIT_S or not recent.seconds:
+        is_waiting = self._progress.is_waiting
+        if (
+            backlog < MIN_GROWTH
+            or (self._progress.waited_s or 0) < MIN_WAIT_S
+            or not recent.seconds
+        ):
             return None
         per_s = (self._minute.added - self._minute.removed) / max(1, self._minute.seconds)
         if per_s < 0:
-            if backlog / -per_s < MIN_DRAIN_S:
+            if backlog / -per_s < MIN_DRAIN_S or not is_waiting:
                 return None
             text = (
                 f"The backlog of {backlog:,} jobs will be drained in about "
-                f"{_duration(backlog / -per_s)}."
+                f"{format_seconds(backlog / -per_s)}."
             )
             return Symptom("draining", "notice", text, jobs=backlog)
         growth = recent.added - recent.removed
@@ -261,8 +233,11 @@ class TubeExamination:
         room, limit = self._find_room()
         left_s = max(0, room) / per_s
         if left_s <= MAX_FORECAST_S:
-            text += f" It will reach {limit} in about {_duration(left_s)}."
-        level: Level = "critical" if left_s <= URGENT_LIMIT_S else "warning"
+            text += f" It will reach {limit} in about {format_seconds(left_s)}."
+        is_urgent = left_s <= URGENT_LIMIT_S
+        if not (is_waiting or is_urgent):
+            return None
+        level: Level = "critical" if is_waiting and is_urgent else "warning"
         return Symptom("growing", level, text, self._describe_brake(), backlog)
 
     def _find_room(self) -> tuple[float, str]:
@@ -280,28 +255,19 @@ class TubeExamination:
         return min(rooms)
 
     def _describe_brake(self) -> str:
-        tube, policy = self._tube, self._policy
-        if self._is_paused:
-            return "The tube is paused."
-        if 0 < policy.concurrency <= tube.reserved:
-            return "The policy's concurrency limit has been reached."
-        if policy.rate and tube.waiters:
-            return "The policy limits the rate."
-        if tube.reserved and not tube.waiters:
-            return (
-                f"All workers are busy: {_count(self._minute.completed, 'job')} done in a minute."
-            )
-        return ""
+        tube = self._tube
+        is_served = tube.waiters or tube.reserved or tube.pause_until_ms > self._now_ms
+        return self._progress.find_reason()[0] if is_served else ""
 
     def _check_deaths(self, names_error: bool) -> Symptom | None:
         tube = self._tube
         letters = self._machine.tubes.get(self._policy.dead_letter)
         if not (tube.buried or (letters is not None and letters.dead)):
             return None
-        died = self._history.between(tube.name, NEW_DEATHS_S).died
+        died = self._hour.died
         if not died:
             return None
-        text = f"{_count(died, 'job')} died in the last hour."
+        text = f"{format_count(died, 'job')} died in the last hour."
         return Symptom("dead", "warning", text, self._describe_error() if names_error else "", died)
 
 
@@ -328,10 +294,10 @@ def check_schedule(skipped: int, skipping_s: float, late_s: float) -> Symptom | 
     It has skipped its last `skipped` occurrences, the first of them `skipping_s` ago.
     """
     if late_s >= MIN_MISSED_S:
-        return Symptom("schedule", "warning", f"The schedule is {_duration(late_s)} overdue.")
+        return Symptom("schedule", "warning", f"The schedule is {format_seconds(late_s)} overdue.")
     if not skipped or skipping_s < MIN_MISSED_S:
         return None
-    text = f"The schedule has missed {_count(skipped, 'occurrence')} in a row."
+    text = f"The schedule has missed {format_count(skipped, 'occurrence')} in a row."
     detail = "Its previous job was unfinished, the put was rejected, or no leader existed."
     return Symptom("schedule", "warning", text, detail, skipped)
 
@@ -360,31 +326,7 @@ def check_node(
         )
     share = ((status.memory_bytes or 0) - kept_bytes) / (status.max_memory_bytes or inf)
     if share >= NEAR_LIMIT_SHARE:
-        text = f"The queue uses {_percent(share)} of the memory limit."
+        text = f"The queue uses {format_share(share)} of the memory limit."
         level: Level = "critical" if share >= FULL_SHARE else "warning"
         found.append(Symptom("node-limit", level, text, "New jobs are rejected at the limit."))
     return found
-
-
-# -- formatting ---------------------------------------------------------------------------------
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
-def _percent(share: float) -> str:
-    return f"{share:.1%}" if 0 < share < 0.01 else f"{share:.0%}"
-
-
-def _duration(seconds: float) -> str:
-    for unit_s, unit in ((86_400, "days"), (3_600, "h"), (60, "min")):
-        if seconds >= 2 * unit_s:
-            return f"{seconds / unit_s:.0f} {unit}"
-    if seconds < 1:
-        return f"{round(seconds * 1000, -1 if seconds >= 0.1 else 0):.0f} ms"
-    return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
-
-
-def _shorten(text: str) -> str:
-    return text if len(text) <= _MAX_QUOTED_CHARACTERS else f"{text[:_MAX_QUOTED_CHARACTERS]}…"

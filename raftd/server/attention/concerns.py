@@ -1,7 +1,7 @@
 """The list of tubes, schedules and nodes that need attention, worst first.
 
-While an overview is open, all tubes are examined in slices, and all users share the resulting
-ranking. The listed tubes are examined again for each summary, with the user's permissions.
+While an overview is open, and for a client's request, all tubes are examined in slices. All users
+share the resulting ranking. The listed tubes are examined again with each user's permissions.
 """
 
 from __future__ import annotations
@@ -9,27 +9,25 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Container, Generator, Iterator, Mapping
 from itertools import islice
-from typing import Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple, cast, get_args
 
-from msgspec import Struct
+from msgspec import Struct, convert
+from twisted.internet.defer import DeferredLock
+from twisted.internet.task import deferLater
 
 from raftd.common.clock import Clock
 from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
+from raftd.jobs.containers import timers
+from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
-from raftd.schema.tube_purposes import find_purpose
-from raftd.server.auth.read_permissions import Permissions
+from raftd.schema.tube_purposes import is_internal
+from raftd.server.attention.rules import TubeExamination, check_node, check_overload, check_schedule
+from raftd.server.attention.symptoms import Kind, Level, Symptom
+from raftd.server.auth.read_permissions import Permissions, PermissionsGetter
 from raftd.server.runtime.slices import run_in_slices
-from raftd.web.dashboard.attention_rules import (
-    Kind,
-    Level,
-    Symptom,
-    TubeExamination,
-    check_node,
-    check_overload,
-    check_schedule,
-)
+from raftd.wire.client import AttentionFound, ConcernInfo
 from raftd.wire.peer import PeerStatusReply
 
 #: The maximum length of the list.
@@ -39,6 +37,11 @@ SLICE_S = 0.002
 MAX_SCAN_SHARE = 0.05
 #: The number of ranks that are filtered for a user before yielding (about 2 ms).
 _RANKS_PER_SLICE = 2_000
+#: The number of timers that are searched for reservations before yielding (up to 2 ms).
+_TIMERS_PER_SLICE = 2_000
+#: Seconds to wait for a member's first reply before showing it as disconnected.
+FIRST_REPLY_S = 1.0
+_POLL_S = 0.02
 
 _LEVELS, _KINDS = get_args(Level), get_args(Kind)
 #: The level, the kind and the negated number of jobs of the worst symptom, and the subject's name.
@@ -80,7 +83,11 @@ class Attention:
         #: The ranks of the tubes with symptoms in sorted runs, or None if they are not known.
         self._ranks: list[list[_Rank]] | None = None
         self._is_scanning = False
-        self._next_scan_s = 0.0
+        #: The time of the next scan for an overview, and the earliest time for a request.
+        self._next_scan_s = self._earliest_scan_s = 0.0
+        #: The token and id of the oldest reservation in each tube, as of the last scan.
+        self._running: dict[str, tuple[int, int]] = {}
+        self._reporting = DeferredLock()
 
     # -- observing ------------------------------------------------------------------------------
 
@@ -100,18 +107,20 @@ class Attention:
             self._schedules[name] = counts
 
     def refresh(self, on_first_result: Callable[[], None]) -> None:
-        """Start a scan of all tubes if one is due. Call this while an overview is open."""
+        """Start a scan of all tubes if one is due. Call this while symptoms are on display."""
         overdue_s = self._clock.seconds() - self._next_scan_s
         if self._is_scanning or overdue_s < 0:
             return
         if overdue_s > 2 * SAMPLE_INTERVAL_S:  # no overview was open
             self._ranks = None
-        self._is_scanning = True
         run_in_slices(self._clock, self._scan(on_first_result))
 
-    def _scan(self, on_first_result: Callable[[], None]) -> Generator[None, None, None]:
-        names, ranks, spent_s = iter(list(self._node.machine.tubes)), [], 0.0
+    def _scan(self, on_first_result: Callable[[], None] | None = None) -> Iterator[None]:
+        self._is_scanning = True
+        ranks, spent_s = [], 0.0
         try:
+            spent_s = yield from self._find_running()
+            names = iter(self._list_tubes())
             is_done = False
             while not is_done:
                 yield
@@ -121,35 +130,106 @@ class Attention:
                 spent_s += time.thread_time() - began_s
         finally:
             self._is_scanning = False
-            pause_s = max(SAMPLE_INTERVAL_S, spent_s / MAX_SCAN_SHARE)
-            self._next_scan_s = self._clock.seconds() + pause_s
+            now_s = self._clock.seconds()
+            self._earliest_scan_s = now_s + spent_s / MAX_SCAN_SHARE
+            self._next_scan_s = max(self._earliest_scan_s, now_s + SAMPLE_INTERVAL_S)
         is_first, self._ranks = self._ranks is None, ranks
-        if is_first:
+        if is_first and on_first_result is not None:
             on_first_result()
+
+    def _list_tubes(self) -> list[str]:
+        """Return the tubes, including those that have vanished with a failed or lost job."""
+        tubes, history = self._node.machine.tubes, self._node.history
+        troubled = {*history.losses.tubes, *(tube for tube, _ in history.errors.kinds)}
+        return [*tubes, *(name for name in troubled if name not in tubes)]
+
+    def _find_running(self) -> Generator[None, None, float]:
+        """Find the oldest reservation of each tube in slices. Return the CPU time in seconds.
+
+        Only the timers list all reservations: an index would slow down every job.
+        """
+        running: dict[str, tuple[int, int]] = {}
+        after: tuple[object, ...] = ()
+        missing, spent_s = self._node.machine.counts.reserved, 0.0
+        while missing > 0:
+            yield
+            began_s, machine = time.thread_time(), self._node.machine
+            found = list(islice(machine.timers.from_item(after), _TIMERS_PER_SLICE))
+            for _, kind, id in found:
+                if kind is timers.Kind.TTR:
+                    job, missing = machine.jobs[cast(int, id)], missing - 1
+                    key = job.token, job.id
+                    running[job.tube.name] = min(key, running.get(job.tube.name, key))
+            spent_s += time.thread_time() - began_s
+            if len(found) < _TIMERS_PER_SLICE:
+                break
+            after = (*found[-1], None)
+        self._running = running
+        return spent_s
 
     def _rank_tubes(self, names: Iterator[str], until_s: float) -> tuple[list[_Rank], bool]:
         """Rank tubes until the CPU time `until_s`. Also return whether none is left."""
-        tubes, now_ms = self._node.machine.tubes, Permissions(self._node, None).now_ms
+        now_ms = Permissions(self._node, None).now_ms
         ranks = []
         for name in names:
-            if (tube := tubes.get(name)) and (symptoms := self._examine(tube, now_ms)):
+            if symptoms := self._examine(name, now_ms):
                 ranks.append(_rank(name, symptoms))
             if time.thread_time() >= until_s:
                 return sorted(ranks), False
         return sorted(ranks), True
 
-    def _examine(self, tube: Tube, now_ms: int, with_memory: bool = True) -> list[Symptom]:
-        if find_purpose(tube.name) != "jobs":
+    def _examine(self, name: str, now_ms: int, with_memory: bool = True) -> list[Symptom]:
+        if is_internal(name):
             return []
         machine, history = self._node.machine, self._node.history
+        tube = machine.tubes.get(name) or Tube(name)
         limit_bytes = machine.space.limit_bytes if with_memory else 0
         free_bytes = limit_bytes - machine.usage.queue_bytes if limit_bytes else None
-        found = TubeExamination(machine, history, tube, now_ms, free_bytes).find_symptoms()
+        running = self._get_running(name)
+        found = TubeExamination(machine, history, tube, now_ms, free_bytes, running).find_symptoms()
         return sorted(found, key=lambda symptom: _LEVELS.index(symptom.level))
+
+    def _get_running(self, tube: str) -> Job | None:
+        token, id = self._running.get(tube, (0, 0))
+        job = self._node.machine.jobs.get(id)
+        return job if job and job.state is JobState.RESERVED and job.token == token else None
 
     # -- describing -----------------------------------------------------------------------------
 
-    def find_symptoms(self, tube: Tube, permissions: Permissions) -> list[Symptom]:
+    async def report(self, get_permissions: PermissionsGetter) -> AttentionFound:
+        """Return the concerns that a client may see, after a new scan if CPU time allows it."""
+        node, clock = self._node, self._clock
+        if not self._is_scanning and clock.seconds() >= self._earliest_scan_s:
+            await run_in_slices(clock, self._scan())
+        statuses = await self._poll_members() if get_permissions().can_read_all else {}
+        while self._is_scanning:
+            await deferLater(clock, _POLL_S)
+        async with self._reporting:  # at most one report in each reactor iteration
+            await deferLater(clock, 0)
+            names = await run_in_slices(clock, self.select_tubes(get_permissions().readable))
+            view = self.describe(get_permissions(), names, statuses)
+        concerns = convert(view.concerns, list[ConcernInfo], from_attributes=True)
+        return AttentionFound(concerns, view.more, has_leader=bool(node.raft.leader))
+
+    async def _poll_members(self) -> dict[int, PeerStatusReply | None]:
+        """Return the status of each member, or None if it does not reply. Wait out an election."""
+        node, until_s = self._node, self._clock.seconds() + FIRST_REPLY_S
+        earlier = dict(node.statuses.received)
+        node.request_statuses()
+        while True:
+            statuses: dict[int, PeerStatusReply | None] = dict.fromkeys(
+                node.raft.membership.members
+            )
+            for member, received in node.statuses.received.items():
+                if received is not earlier.get(member):
+                    statuses[member] = received.status
+            if node.statuses.get_local_status is not None:
+                statuses[node.config.node] = node.statuses.get_local_status()
+            if (node.raft.leader and all(statuses.values())) or self._clock.seconds() >= until_s:
+                return statuses
+            await deferLater(self._clock, _POLL_S)
+
+    def find_symptoms(self, tube: str, permissions: Permissions) -> list[Symptom]:
         """Return the symptoms of a tube that the user can read, worst first."""
         return self._examine(tube, permissions.now_ms, permissions.can_read_all)
 
@@ -180,9 +260,8 @@ class Attention:
             *(self._find_nodes(statuses) if permissions.can_read_all else ()),
             *islice(self._find_schedules(permissions), MAX_CONCERNS + 1),
         ]
-        tubes = self._node.machine.tubes
         for name in filter(permissions.can_read, names[:MAX_CONCERNS]):
-            if (tube := tubes.get(name)) and (symptoms := self.find_symptoms(tube, permissions)):
+            if symptoms := self.find_symptoms(name, permissions):
                 concerns.append(Concern("tube", name, symptoms))
         concerns.sort(key=lambda concern: _rank(concern.name, concern.symptoms))
         return AttentionView(concerns[:MAX_CONCERNS], max(len(names), len(concerns)) > MAX_CONCERNS)

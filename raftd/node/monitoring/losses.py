@@ -1,0 +1,50 @@
+"""The jobs that each tube has lost recently, because they expired or were evicted."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+#: The maximum number of tubes (under 1 MB). The tube whose last loss is the oldest is removed.
+MAX_LOSING_TUBES = 2_000
+#: Milliseconds without a loss after which a tube's losses are forgotten.
+_MAX_GAP_MS = 3_600_000
+
+
+class Losses(Struct, array_like=True, gc=False):
+    """The losses of a tube from log time `first_ms` to `last_ms`."""
+
+    first_ms: int
+    last_ms: int = 0
+    expired: int = 0
+    evicted: int = 0
+
+
+class RecentLosses:
+    """The losses of all tubes."""
+
+    def __init__(self) -> None:
+        #: By tube, in the order of their last losses.
+        self.tubes: dict[str, Losses] = {}
+        #: Losses up to this log time are already counted. A node applies them again at startup.
+        self._loaded_ms = -1
+
+    def load(self, tubes: dict[str, Losses]) -> None:
+        self.tubes = tubes
+        self._loaded_ms = max((losses.last_ms for losses in tubes.values()), default=-1)
+
+    def add(self, tube: str, has_expired: bool, now_ms: int) -> None:
+        """Count a job that has expired, or else was evicted."""
+        if now_ms <= self._loaded_ms:
+            return
+        losses = self.find(tube, now_ms) or Losses(now_ms)
+        losses.last_ms = now_ms
+        losses.expired += has_expired
+        losses.evicted += not has_expired
+        self.tubes.pop(tube, None)
+        self.tubes[tube] = losses
+        if len(self.tubes) > MAX_LOSING_TUBES:
+            del self.tubes[next(iter(self.tubes))]
+
+    def find(self, tube: str, now_ms: int) -> Losses | None:
+        losses = self.tubes.get(tube)
+        return losses if losses is not None and now_ms - losses.last_ms < _MAX_GAP_MS else None

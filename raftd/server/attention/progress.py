@@ -1,0 +1,273 @@
+"""The rules about jobs that do not finish.
+
+A tube is *stalled* if a job has waited for longer than the tube allows, and nothing has finished
+for too long. If other jobs finish, the job is only *late*. These rules compare points in time
+instead of rates, so a symptom lasts as long as its cause. The times come from the replicated jobs,
+and from the history, which survives a restart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cached_property
+from itertools import islice
+
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.model.job import NO_ACTIVITY, WAITING_MS, Job
+from raftd.jobs.model.tube import Tube
+from raftd.jobs.workflows.groups import is_blocked
+from raftd.node.monitoring.history import NodeHistory
+from raftd.schema.policy import NO_POLICY
+from raftd.server.attention.symptoms import Level, Symptom, format_count, format_seconds, shorten
+
+#: Seconds for which jobs may wait in a tube without `max_wait_s`.
+DEFAULT_MAX_WAIT_S = 300
+#: Seconds after which a job counts as waiting in such a tube, if there is another sign of trouble.
+MIN_WAIT_S = 30
+#: Seconds without a reservation after which workers that poll count as gone.
+MIN_IDLE_S = 60
+#: A pause counts as planned if it ends within this many seconds.
+MAX_PLANNED_PAUSE_S = 3_600
+#: The period in seconds that determines the usual running time, and the multiples of that time
+#: after which a tube with running jobs is stalled, and after which a single job is stuck.
+USUAL_RUN_PERIOD_S = 86_400
+STALLED_RUNS = 2
+STUCK_RUNS = 10
+#: The number of attempts after which a job counts as stuck.
+MIN_STUCK_ATTEMPTS = 3
+#: The maximum number of ready jobs, of delayed jobs and of parents that are examined in a tube.
+MAX_EXAMINED_JOBS = 32
+
+
+class TubeProgress:
+    """The progress of a tube's jobs. `running` is the job that was reserved first, if known."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        history: NodeHistory,
+        tube: Tube,
+        now_ms: int,
+        running: Job | None = None,
+    ) -> None:
+        self._machine = machine
+        self._history = history
+        self._tube = tube
+        self._now_ms = now_ms
+        self._running = running
+        self._policy = tube.policy or NO_POLICY
+        self._declared_s = self._policy.max_wait_ms / 1000
+        self._max_wait_s = self._declared_s or DEFAULT_MAX_WAIT_S
+        self._finished_ms = history.find_finished_ms(tube.name)
+        #: Number of jobs that a worker could get. Dead letters are not meant to be reserved.
+        self.backlog = max(0, tube.unblocked - max(0, tube.dead - len(tube.buried)))
+        self._ready = list(self._sample_ready()) if self.backlog or tube.blocked else []
+        self._oldest = min(self._ready, key=history.find_ready_ms, default=None)
+        #: Seconds for which the oldest ready or blocked job has waited, or None without such a job.
+        self.waited_s: float | None = None
+        if self._oldest is not None:
+            self.waited_s = self._since_s(history.find_ready_ms(self._oldest))
+
+    def _sample_ready(self) -> Iterator[Job]:
+        """Yield the ready jobs of each priority, up to the first that has always been ready."""
+        ready = self._tube.ready
+        key = ready.min()
+        for left in reversed(range(MAX_EXAMINED_JOBS)):
+            if not left and key is not None:  # the least urgent jobs are the first to starve
+                key = next(ready.from_item(((ready.max() or key)[0], 0)))
+            if key is None:
+                return
+            job = self._machine.jobs[key[1]]
+            if not self._machine.policy_record(job).dead_reason:
+                yield job
+            after = (job.pri + 1, 0) if job.activity is NO_ACTIVITY else (job.pri, job.id + 1)
+            key = next(ready.from_item(after), None)
+
+    def _since_s(self, time_ms: int) -> float:
+        return max(0, self._now_ms - time_ms) / 1000
+
+    @cached_property
+    def _usual_run_s(self) -> float | None:
+        return self._history.between(self._tube.name, USUAL_RUN_PERIOD_S).run_p95_s
+
+    @property
+    def _pause_left_s(self) -> float:
+        return max(0, self._tube.pause_until_ms - self._now_ms) / 1000
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether jobs have waited for long enough to confirm another sign of trouble."""
+        return self.backlog > 0 and (self.waited_s or 0) >= (self._declared_s or MIN_WAIT_S)
+
+    @property
+    def is_within_declared_wait(self) -> bool:
+        """Whether the tube has `max_wait_s`, and no job has exceeded it."""
+        return (self.waited_s or 0) < self._declared_s
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether jobs wait or are lost, and nothing has finished for too long."""
+        found = self.check_wait()
+        return (found is not None and found.kind != "late") or self._loses_all_jobs()
+
+    # -- waiting jobs ---------------------------------------------------------------------------
+
+    def check_wait(self) -> Symptom | None:
+        """Report jobs that have waited for too long, with the reason."""
+        if self.waited_s is None:
+            return None
+        if self.is_waiting and self._lacks_workers():
+            return self._describe_missing_workers(self.waited_s)
+        if self.waited_s < self._max_wait_s:
+            return None
+        jobs, (reason, cause) = self.backlog + self._tube.blocked, self.find_reason()
+        waiting = f"{jobs:,} waiting, the oldest for {format_seconds(self.waited_s)}."
+        idle_s = min(self.waited_s, self._since_s(self._finished_ms))
+        if idle_s < min(self._max_wait_s, DEFAULT_MAX_WAIT_S) or (
+            self._tube.reserved and idle_s < STALLED_RUNS * (self._usual_run_s or 0)
+        ):
+            return Symptom("late", "warning", f"Jobs wait too long: {waiting}", reason, jobs, cause)
+        is_planned = 0 < self._pause_left_s <= MAX_PLANNED_PAUSE_S or self._tube.limited_until_ms
+        level: Level = "warning" if is_planned and not self._declared_s else "critical"
+        text = f"No job has finished for {format_seconds(idle_s)}: {waiting}"
+        return Symptom("stalled", level, text, reason, jobs, cause)
+
+    def _lacks_workers(self) -> bool:
+        tube = self._tube
+        if tube.waiters or tube.reserved or tube.is_limited or self._pause_left_s:
+            return False
+        active_ms = max(self._history.find_reserved_ms(tube.name), self._finished_ms)
+        if active_ms and self._since_s(active_ms) < MIN_IDLE_S:
+            return False
+        minute = self._history.between(tube.name, MIN_IDLE_S)
+        return not (minute.completed or minute.failed)
+
+    def _describe_missing_workers(self, waited_s: float) -> Symptom:
+        text = (
+            f"No worker is taking jobs: {self.backlog:,} waiting, the oldest for "
+            f"{format_seconds(waited_s)}."
+        )
+        detail = ""
+        if reserved_ms := self._history.find_reserved_ms(self._tube.name):
+            detail = f"The last job was reserved {format_seconds(self._since_s(reserved_ms))} ago."
+        level: Level = "critical" if reserved_ms or self._declared_s else "warning"
+        return Symptom("no-workers", level, text, detail, self.backlog)
+
+    def find_reason(self) -> tuple[str, int | None]:
+        """Return why jobs wait, or "", and the id of the job that causes it, or None."""
+        tube, policy, oldest = self._tube, self._policy, self._oldest
+        if self._pause_left_s:
+            return "The tube is paused.", None
+        if oldest is not None and tube.blocked and is_blocked(self._machine, oldest):
+            group = self._machine.workflows.members[oldest.id].group
+            first = group.held_by or (group.line.min() or (0, oldest.id))[1]
+            return f"The group “{shorten(group.name)}” waits for job {first}.", first
+        if self._running is not None and self._run_s >= self._max_wait_s:
+            return self._describe_run(self._running), self._running.id
+        if 0 < policy.concurrency <= tube.reserved:
+            return "The policy's concurrency limit has been reached.", None
+        if policy.rate and (tube.waiters or tube.limited_until_ms):
+            return "The policy limits the rate.", None
+        minute = self._history.between(tube.name, 60)
+        if minute.failed and not minute.completed:
+            return "All attempts fail.", None
+        if oldest is not None and oldest.pri > (tube.ready.min() or (0, 0))[0]:
+            return "More urgent jobs are served first.", None
+        if tube.waiters:
+            return "", None
+        if tube.reserved:
+            done = format_count(minute.completed, "job")
+            return f"All workers are busy: {done} done in a minute.", None
+        return "No worker holds or awaits a job.", None
+
+    # -- lost jobs ------------------------------------------------------------------------------
+
+    def check_losses(self) -> Symptom | None:
+        """Report jobs that have expired or were evicted."""
+        losses = self._history.losses.find(self._tube.name, self._now_ms)
+        if losses is None:
+            return None
+        fates = ((losses.expired, "expired"), (losses.evicted, "evicted"))
+        counts = " and ".join(f"{format_count(jobs, 'job')} {fate}" for jobs, fate in fates if jobs)
+        text = f"{counts} in the last {format_seconds(max(1, self._since_s(losses.first_ms)))}."
+        jobs = losses.expired + losses.evicted
+        if self._loses_all_jobs():
+            reason, cause = self.find_reason()
+            return Symptom(
+                "lost", "critical", text, f"No job finishes. {reason}".strip(), jobs, cause
+            )
+        is_intended = not losses.evicted and 0 < self._policy.ttl_ms <= self._policy.max_wait_ms
+        return Symptom("lost", "notice" if is_intended else "warning", text, jobs=jobs)
+
+    def _loses_all_jobs(self) -> bool:
+        losses = self._history.losses.find(self._tube.name, self._now_ms)
+        if losses is None:
+            return False
+        return losses.last_ms - max(losses.first_ms, self._finished_ms) >= self._max_wait_s * 1000
+
+    # -- single jobs ----------------------------------------------------------------------------
+
+    def check_stuck_job(self) -> Symptom | None:
+        """Report a job that does not end, even if no other job waits for it."""
+        return self._check_attempts() or self._check_parents() or self._check_run()
+
+    def _check_attempts(self) -> Symptom | None:
+        """Find a job that keeps failing, or that keeps being postponed while nothing finishes."""
+        is_idle = self._since_s(self._finished_ms) >= self._max_wait_s
+        running = [self._running] if self._running is not None else []
+        for job in (*running, *self._ready, *self._sample_delayed(0)):
+            # A framework puts a new job for each retry, so the age of its task is an estimate.
+            retries, _ = self._history.retries.get(job.id, (0, b""))
+            age_s = self._since_s(job.created_ms - retries * job.activity.delay_ms)
+            postponed = job.activity.releases + retries
+            attempts = self._machine.attempts(job) + (postponed if is_idle else 0)
+            if attempts >= MIN_STUCK_ATTEMPTS and age_s >= self._max_wait_s:
+                text = (
+                    f"Job {job.id} has not finished after {attempts:,} attempts in "
+                    f"{format_seconds(age_s)}."
+                )
+                error = shorten(self._machine.clients.errors.get(job.id) or "")
+                return Symptom(
+                    "stuck", "warning", text, error and f"Last error: {error}", 1, job.id
+                )
+        return None
+
+    def _check_parents(self) -> Symptom | None:
+        """Find a parent that cannot become ready without help."""
+        for job in self._sample_delayed(WAITING_MS):
+            parent, age_s = (
+                self._machine.workflows.parents.get(job.id),
+                self._since_s(job.created_ms),
+            )
+            if parent is None or age_s < self._max_wait_s or parent.pending > parent.buried:
+                continue
+            if parent.buried or parent.is_open:
+                text = f"Job {job.id} has waited for its children for {format_seconds(age_s)}."
+                detail = "A child is buried." if parent.buried else "The parent is still open."
+                return Symptom("stuck", "warning", text, detail, 1, job.id)
+        return None
+
+    def _sample_delayed(self, from_ms: int) -> list[Job]:
+        if not self._tube.delayed:
+            return []
+        keys = islice(self._tube.delayed.from_item((from_ms, 0)), MAX_EXAMINED_JOBS)
+        return [self._machine.jobs[id] for _, id in keys]
+
+    def _check_run(self) -> Symptom | None:
+        job = self._running
+        if job is None or self._run_s < self._max_wait_s:
+            return None
+        if self._usual_run_s is None:  # all jobs of this tube may take so long
+            return Symptom("stuck", "notice", self._describe_run(job), "", 1, job.id)
+        if self._run_s < STUCK_RUNS * self._usual_run_s:
+            return None
+        detail = f"Most jobs take at most {format_seconds(self._usual_run_s)}."
+        return Symptom("stuck", "warning", self._describe_run(job), detail, 1, job.id)
+
+    @property
+    def _run_s(self) -> float:
+        started_ms = self._history.find_started_ms(self._running) if self._running else None
+        return self._since_s(started_ms) if started_ms else 0
+
+    def _describe_run(self, job: Job) -> str:
+        return f"Job {job.id} has been running for {format_seconds(self._run_s)}."

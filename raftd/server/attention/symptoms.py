@@ -1,0 +1,62 @@
+"""The kinds of symptoms, and the formatting of their sentences."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+_MAX_QUOTED_CHARACTERS = 120
+
+#: Both are in order of importance.
+Level = Literal["critical", "warning", "notice"]
+Kind = Literal[
+    "node-down",
+    "node-limit",
+    "full",
+    "no-workers",
+    "failures",
+    "held",
+    "stalled",
+    "lost",
+    "slow",
+    "growing",
+    "late",
+    "stuck",
+    "schedule",
+    "dead",
+    "draining",
+]
+
+
+class Symptom(Struct, gc=False):
+    """A sign of trouble. `text` states it, and `detail` adds its cause or consequence. `jobs`: the
+    number of affected jobs. `job`: the id of the job that causes it, or null."""
+
+    kind: Kind
+    level: Level
+    text: str
+    detail: str = ""
+    jobs: int = 0
+    job: int | None = None
+
+
+def format_count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def format_share(share: float) -> str:
+    return f"{share:.1%}" if 0 < share < 0.01 else f"{share:.0%}"
+
+
+def format_seconds(seconds: float) -> str:
+    for unit_s, unit in ((86_400, "days"), (3_600, "h"), (60, "min")):
+        if seconds >= 2 * unit_s:
+            return f"{seconds / unit_s:.0f} {unit}"
+    if seconds < 1:
+        return f"{round(seconds * 1000, -1 if seconds >= 0.1 else 0):.0f} ms"
+    return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
+
+
+def shorten(text: str) -> str:
+    return text if len(text) <= _MAX_QUOTED_CHARACTERS else f"{text[:_MAX_QUOTED_CHARACTERS]}…"
