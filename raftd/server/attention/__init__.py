@@ -1,4 +1,4 @@
-"""What needs attention, for the dashboard, `raftd attention` and the metrics.
+"""The detection of trouble, for the dashboard, `raftd attention` and the metrics.
 
 A symptom is reported only if it is unlikely to be noise: with thousands of tubes, a rule that errs
 once in a thousand would always show a false alarm. `docs/dashboard.md` lists the thresholds.

@@ -257,7 +257,7 @@ class TubeProgress:
         job = self._running
         if job is None or self._run_s < self._max_wait_s:
             return None
-        if self._usual_run_s is None:  # all jobs of this tube may take so long
+        if self._usual_run_s is None:  # long runs may be normal for this tube
             return Symptom("stuck", "notice", self._describe_run(job), "", 1, job.id)
         if self._run_s < STUCK_RUNS * self._usual_run_s:
             return None

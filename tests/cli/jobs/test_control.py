@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from unittest.mock import Mock
@@ -266,7 +267,7 @@ def test_tube_is_paused_until_it_is_resumed(raftd, queue, tube):
     raftd(f"tube pause {tube}")
     assert queue.reserve(tube, timeout=0) is None
     assert "pause left until resumed" in words(raftd(f"stats {tube}").stdout)
-    assert f"{tube} 1 0 0 0 0 until resumed" in words(raftd("tubes").stdout)
+    assert re.search(rf"{tube} 1 0 0 0 0 \S+s until resumed", words(raftd("tubes").stdout))
     stats = json.loads(raftd(f"stats {tube} --json").stdout)
     assert (stats["is_pause_endless"], stats["pause_left_s"] > 0) == (True, True)
     raftd(f"tube resume {tube}")
