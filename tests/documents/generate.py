@@ -16,6 +16,7 @@ from msgspec import inspect as types
 
 from raftd import config
 from raftd.cli.main import main
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.web.metrics import NodeCollector
 from tests.paths import ROOT
 
@@ -232,7 +233,9 @@ def metrics() -> Iterator[str]:
         "TLS, is omitted. For queries and alerts, see [Monitoring](../monitoring.md)."
     )
     # A real node omits some metrics, depending on its role and configuration. A mock omits none.
-    collector = NodeCollector(*(MagicMock() for _ in inspect.signature(NodeCollector).parameters))
+    mock = MagicMock()
+    mock.machine.level = FEATURE_LEVEL
+    collector = NodeCollector(*(mock for _ in inspect.signature(NodeCollector).parameters))
     rows = (
         (
             f"`{metric.name}{'_total' * (metric.type == 'counter')}`",
