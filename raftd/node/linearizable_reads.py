@@ -1,7 +1,8 @@
 """Linearizable reads.
 
 All waiting reads share one ReadIndex request. They run when this node has applied the index that
-the leader returns.
+the leader returns. A channel runs one read at a time, so pipelined reads would each take a round.
+But a round serves every read that arrived before it began (R21), so these reads need no other.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
+from itertools import count
 from typing import NamedTuple
 
 from raftd.jobs.machine import StateMachine
@@ -22,6 +24,8 @@ from raftd.raft.ready import ReadState
 class _Round(NamedTuple):
     reads: list[Read]
     requested_ms: int
+    #: The value of `Gateway.read_rounds` that includes this round. It never wraps around.
+    serial: int
 
 
 class Reads:
@@ -42,9 +46,12 @@ class Reads:
         self._wake = wake
         #: Pending ReadIndex requests, by number.
         self._rounds: dict[int, _Round] = {}
-        #: Heap of (index, number, log time, reads) for confirmed requests.
+        #: Heap of (index, order, log time, reads) for confirmed requests.
         self.confirmed_rounds: list[tuple[int, int, int, list[Read]]] = []
+        self._order = count()
         self._numbers = generate_request_numbers(node.raft.incarnation)
+        #: The confirmed round that began last. Its `context` is its serial number.
+        self._latest = ReadState(0, 0, 0)
 
     @property
     def pending(self) -> int:
@@ -52,12 +59,25 @@ class Reads:
         return len(self._rounds) + len(self.confirmed_rounds)
 
     def start_round(self, now_ms: int) -> None:
-        """Request a read index from the leader for all waiting reads."""
-        reads = list(self._gateway.reads.values())
-        self._gateway.reads.clear()
-        number = next(self._numbers)
-        self._rounds[number] = _Round(reads, now_ms)
-        self._raft.read_index(number)
+        """Request a read index from the leader for the waiting reads that need one."""
+        gateway = self._gateway
+        for read in list(gateway.reads.values()):
+            self._share_latest(read)
+        if gateway.reads:
+            number = next(self._numbers)
+            gateway.read_rounds += 1
+            self._rounds[number] = _Round(list(gateway.reads.values()), now_ms, gateway.read_rounds)
+            gateway.reads.clear()
+            self._raft.read_index(number)
+
+    def _share_latest(self, read: Read) -> None:
+        """Confirm a waiting read if it arrived before the latest confirmed round began."""
+        if read.earlier_rounds < self._latest.context:
+            del self._gateway.reads[read.session]
+            self._schedule([read], self._latest)
+
+    def _schedule(self, reads: list[Read], state: ReadState) -> None:
+        heappush(self.confirmed_rounds, (state.index, next(self._order), state.clock_ms, reads))
 
     def tick(self, now_ms: int) -> None:
         """Retry timed-out requests by adding their reads to the next request."""
@@ -75,9 +95,9 @@ class Reads:
         """Process a read index. The reads run when entry `state.index` has been applied."""
         round_ = self._rounds.pop(state.context, None)
         if round_ is not None:
-            heappush(
-                self.confirmed_rounds, (state.index, state.context, state.clock_ms, round_.reads)
-            )
+            self._schedule(round_.reads, state)
+            if round_.serial > self._latest.context:
+                self._latest = ReadState(round_.serial, state.index, state.clock_ms)
 
     def run(self, machine: StateMachine, is_open: bool) -> None:
         """Run the reads whose index has been applied, within this iteration's budget.
@@ -85,13 +105,13 @@ class Reads:
         `is_open` indicates whether `machine` contains this process's sessions.
         """
         while self.confirmed_rounds and self.confirmed_rounds[0][0] <= machine.applied_index:
-            index, number, clock_ms, reads = heappop(self.confirmed_rounds)
+            index, order, clock_ms, reads = heappop(self.confirmed_rounds)
             now_ms = max(clock_ms, machine.now_ms)
             at_index = max(index, machine.applied_index)
             for position, read in enumerate(reads):
                 # The next iteration runs the rest, with the same or a newer state.
                 if self._budget.remaining <= 0:
-                    heappush(self.confirmed_rounds, (index, number, clock_ms, reads[position:]))
+                    heappush(self.confirmed_rounds, (index, order, clock_ms, reads[position:]))
                     self._wake()
                     return
                 result = read.query(
@@ -100,3 +120,5 @@ class Reads:
                 self._budget.spend(read.steps(machine, result))
                 send = partial(read.session.read_completed, read, index=at_index)
                 self._held_replies.deliver(read.session, result, send)
+                if (following := self._gateway.reads.get(read.session)) is not None:
+                    self._share_latest(following)

@@ -308,6 +308,7 @@ class ClientConnection(Protocol, ABC):
 
     def dataReceived(self, data: bytes) -> None:
         if self._state in _ACCEPTS_REQUESTS:
+            self.session.rounds_before_input = self.node.gateway.read_rounds
             self._feed(data)
             self._read()
 

@@ -92,6 +92,8 @@ class Gateway:
         self.incarnation = incarnation
         #: Reads waiting for a read index. Each session has at most one.
         self.reads: dict[OrderedChannel, Read] = {}
+        #: Number of read rounds that this process has begun.
+        self.read_rounds = 0
         self.sessions: dict[int, CommandQueue] = {}
         #: Total size of the commands awaiting a reply.
         self.pending_bytes = 0

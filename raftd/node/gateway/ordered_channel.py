@@ -91,13 +91,14 @@ class Read(NamedTuple):
     """A linearizable read issued by a session.
 
     `count_scanned` returns the number of items that the query scans in addition to those in its
-    result.
+    result. `earlier_rounds` is the number of read rounds that began before the read arrived.
     """
 
     session: OrderedChannel
     query: Query
     done: Done
     count_scanned: Callable[[StateMachine], int]
+    earlier_rounds: int
 
     def steps(self, machine: StateMachine, result: object) -> int:
         """Return the cost of the read, in steps of the work budget."""
@@ -114,6 +115,8 @@ class SessionOwner(Protocol):
 
     #: Total size of the commands awaiting a reply.
     pending_bytes: int
+    #: Number of read rounds that this process has begun.
+    read_rounds: int
 
     @property
     def sessions(self) -> Mapping[int, object]: ...
@@ -271,6 +274,8 @@ class OrderedChannel(CommandQueue):
         self._is_blocked = False
         self._is_input_closed = False
         self._is_paused = False
+        #: The gateway's `read_rounds` when input last arrived, if the connection buffers its input.
+        self.rounds_before_input: int | None = None
 
     def submit(self, command: Command, done: Done) -> None:
         """Submit a command to the log. `done` receives its reply.
@@ -295,7 +300,10 @@ class OrderedChannel(CommandQueue):
         self, query: Query, done: Done, count_scanned: Callable[[StateMachine], int] = scan_nothing
     ) -> None:
         """Run a linearizable query. `done` receives its result. `count_scanned` is as in `Read`."""
-        self._queue_request(_Request(OrderedChannel._start_read, (query, count_scanned), done))
+        if (earlier_rounds := self.rounds_before_input) is None:
+            earlier_rounds = self._gateway.read_rounds
+        read = Read(self, query, done, count_scanned, earlier_rounds)
+        self._queue_request(_Request(OrderedChannel._start_read, read, done))
 
     def local(self, make_reply: Callable[[], object], done: Done, steps: int = LINE_STEPS) -> None:
         """Call `make_reply` after all earlier requests. `done` receives its result.
@@ -413,12 +421,9 @@ class OrderedChannel(CommandQueue):
             self._start_command((to_repeated(reserve), size), done)
         return None
 
-    def _start_read(
-        self, argument: tuple[Query, Callable[[StateMachine], int]], done: Done
-    ) -> None:
+    def _start_read(self, read: Read, done: Done) -> None:
         self._is_blocked = True
-        query, count_scanned = argument
-        self._gateway.await_read_index([Read(self, query, done, count_scanned)])
+        self._gateway.await_read_index([read])
 
     def _start_local(self, argument: tuple[Callable[[], object], int], done: Done) -> None:
         done(argument[0](), 0)

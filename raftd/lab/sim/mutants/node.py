@@ -146,6 +146,13 @@ def _read_at_applied_index(original: Any) -> Any:
     )
 
 
+@mutant("read shares a round that began before it", Reads, "_share_latest")
+def _read_shares_earlier_round(original: Any) -> Any:
+    return lambda self, read: original(
+        self, read._replace(earlier_rounds=max(0, read.earlier_rounds - 1))
+    )
+
+
 @mutant("interrupted read reports its first index", Reads, "run")
 def _interrupted_read_reports_first_index(original: Any) -> Any:
     def run(self: Reads, machine: StateMachine, is_open: bool) -> None:
