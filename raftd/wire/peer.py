@@ -169,6 +169,12 @@ class FileCheckReply(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=Fa
     since = 10
 
 
+class WatchCommits(msgspec.Struct, frozen=True, array_like=True, tag=50, gc=False):
+    """Ask the leader to send each new commit index at once (`node/peers/commit_watch.py`)."""
+
+    since = 10
+
+
 class _ToLeader(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
     pass
 
@@ -213,6 +219,7 @@ PeerMessage = (
     | StateReport
     | FileCheckRequest
     | FileCheckReply
+    | WatchCommits
 )
 
 _encoder = msgspec.msgpack.Encoder()

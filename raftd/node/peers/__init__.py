@@ -6,5 +6,6 @@ messages reach Raft (R28, R36).
 
 Read `admission.py` for the checks of identity, then `rollback_detection.py` for outdated disks.
 `feature_levels.py` tracks the peers' feature levels, and `dialling.py` selects the peers to connect
-to. `comparison/` finds a node whose state differs from that of its peers.
+to. `comparison/` finds a node whose state differs from that of its peers. `commit_watch.py` asks
+the leader for each commit while clients wait.
 """
