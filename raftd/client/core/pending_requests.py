@@ -272,8 +272,12 @@ class Requests(ABC):
             return False
         if self._decide_to_move(now_s) or self._decide_on_shortcut():
             return False
-        self._send(now_s)
+        self._replies_received(now_s)
         return True
+
+    @abstractmethod
+    def _replies_received(self, now_s: float) -> None:
+        """Send the operations that have waited for fewer requests in flight."""
 
     def _reply_received(self, id: int, reply: object, now_s: float) -> bool:
         if isinstance(reply, r.Pushed):

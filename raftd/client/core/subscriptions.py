@@ -19,6 +19,9 @@ from raftd.schema.levels import ATTEMPTS_LEVEL
 #: The client confirms pushed jobs once they total this many bytes. Nodes stop pushing at
 #: 1 MiB of unconfirmed jobs.
 _CONFIRM_BYTES = 256 << 10
+#: Credit that a handler needs is sent only while fewer operations are in flight. Beyond that, it is
+#: collected until the next reply.
+_MAX_IN_FLIGHT_FOR_CREDIT = 16
 #: Seconds for which a polling program can pause after a timeout without losing its prefetched jobs.
 _POLL_PAUSE_S = 5.0
 
@@ -127,8 +130,8 @@ class Subscriptions(CancelNotices):
         """Return one credit to a finished job's subscription.
 
         Each credit lets the node push one more job. Credits are sent once they reach half the
-        prefetch count, or at the next tick. An idle client sends them at once, because they then
-        share a commit with the job's outcome.
+        prefetch count, or at the next tick. They are sent sooner if a handler needs them. An idle
+        client sends them at once, because they then share a commit with the job's outcome.
         """
         subscription = reservation.subscription
         if (
@@ -144,6 +147,20 @@ class Subscriptions(CancelNotices):
             is_idle = last.is_delivered  # otherwise, it has left `ready` for a pending `deliver`
         if subscription.unsent_credit >= (1 if is_idle else max(1, subscription.prefetch // 2)):
             self._send_credit(subscription)
+        else:
+            self._send_needed_credit(subscription)
+
+    def _send_needed_credit(self, subscription: Subscription) -> None:
+        """Send the credit if no job would be left for the next handler that finishes."""
+        spare_jobs = subscription.prefetch - subscription.unsent_credit - subscription.concurrency
+        is_needed = subscription.unsent_credit > 0 and spare_jobs <= 0
+        if is_needed and len(self._in_flight) < _MAX_IN_FLIGHT_FOR_CREDIT:
+            self._send_credit(subscription)
+
+    def _replies_received(self, now_s: float) -> None:
+        for subscription in self._subscriptions.values():
+            self._send_needed_credit(subscription)
+        self._send(now_s)
 
     def _send_credit(self, subscription: Subscription) -> None:
         credit = max(0, subscription.unsent_credit)
