@@ -158,9 +158,16 @@ class ThreadDriver(Driver):
 
     def _post(self, step: Callable[[], object]) -> None:
         if self._mailbox is not None and self._mailbox.is_needed():
-            self._mailbox.post(step, wakes=not self.core.expects_reply)
+            self._post_for_next_reply(self._mailbox, step)
         else:
             super()._post(step)
+
+    def _post_for_next_reply(self, mailbox: Mailbox, step: Callable[[], object]) -> None:
+        """Post a step that can wait until a reply wakes the I/O thread, if one is expected."""
+        mailbox.post(step, wakes=False)
+        # Check after posting: the I/O thread runs the steps after it has processed a reply.
+        if not self.core.expects_reply:
+            self._wake()
 
     def _call(self, call: Call[T]) -> T:
         """Send a request and return its result."""
@@ -217,8 +224,9 @@ class ThreadDriver(Driver):
         # A job takes two steps, so this returns credit when half of the prefetched jobs are done.
         prefetch = reservation.subscription.prefetch if reservation.subscription else 0
         is_due = len(mailbox.steps) // 2 == prefetch // 2
+        post = mailbox.post if is_due else partial(self._post_for_next_reply, mailbox)
         try:
-            mailbox.post(partial(self._queue_call, call, ignore), wakes=is_due)
+            post(partial(self._queue_call, call, ignore))
             reservation.is_deleted = True
         except BaseException:  # the caller was interrupted
             mailbox.call(ignore)  # afterwards, `is_held` shows whether the delete was posted
@@ -363,6 +371,8 @@ class ThreadDriver(Driver):
                     self._mailbox.run()
                 if self._fileno() in ready:
                     self._socket_ready(ready[self._fileno()])
+                    if self._mailbox is not None:
+                        self._mailbox.run()
                 now_s = self._now_s
                 if now_s >= self.core.next_tick() and not self.core.tick(now_s):
                     self._drop("")
