@@ -36,6 +36,7 @@ from raftd.schema.commands import (
     Batch,
     CloseSession,
     Command,
+    Leave,
     OpenGateway,
     Put,
     PutMany,
@@ -122,6 +123,9 @@ class Gateway:
         self._sessions_with_commands: OrderedDict[CommandQueue, None] = OrderedDict()
         #: The commands of this node itself, which precede those of its clients.
         self._own_commands: deque[CloseCommand | ReleaseSessions | SetAside] = deque()
+        #: Commands that wait for the next batch or tick. No client waits for them, and a batch of
+        #: their own would delay the delete that usually follows.
+        self.postponed: list[Leave] = []
         self._unapplied: deque[_UnappliedBatch] = deque()
         self._last_seq = 0
         self._attempt = 1
@@ -143,7 +147,7 @@ class Gateway:
         return {
             "batches": len(self._unapplied),
             "sessions with commands": len(self._sessions_with_commands),
-            "own commands": len(self._own_commands),
+            "own commands": len(self._own_commands) + len(self.postponed),
             "reads": len(self.reads),
             "pending bytes of sessions": self.pending_bytes
             - sum(session.pending_bytes for session in self.sessions.values()),
@@ -231,6 +235,7 @@ class Gateway:
         """
         self._on_released = on_released
         self._sessions_with_commands.clear()
+        self.submit_postponed()
         self._own_commands.append(ReleaseSessions(0))
 
     def forget(self, session: CommandQueue, close_command: CloseCommand | None) -> None:
@@ -244,8 +249,14 @@ class Gateway:
         if isinstance(session, OrderedChannel):
             self.deferred.pop(session, None)
             self.reads.pop(session, None)
-        if close_command is not None:
+        if type(close_command) is Leave:
+            self.postponed.append(close_command)
+        elif close_command is not None:
             self._own_commands.append(close_command)
+
+    def submit_postponed(self) -> None:
+        self._own_commands += self.postponed
+        self.postponed.clear()
 
     def submit_own(self, command: CloseSession | SetAside) -> None:
         """Submit a command that has no reply, even if its session closes."""
@@ -296,6 +307,8 @@ class Gateway:
         commands: list[Command] = []
         costs, max_steps, max_bytes = self._costs, self._batch_steps, self._limits.batch_bytes
         size_bytes = steps = 0
+        if self.postponed:
+            self.submit_postponed()
         while self._own_commands and steps < max_steps:
             commands.append(self._own_commands.popleft())
             steps += costs.command
