@@ -53,7 +53,14 @@ def find_operator_methods(is_secure: bool) -> tuple[AuthMethod, ...]:
     return ("token", "password", "certificate", "node") if is_secure else ("token",)
 
 
-class Login(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class Login(
+    msgspec.Struct,
+    frozen=True,
+    array_like=True,
+    gc=False,
+    forbid_unknown_fields=True,
+    cache_hash=True,
+):
     """A client's credentials.
 
     They are checked with each command, since they can be revoked or expire. For token

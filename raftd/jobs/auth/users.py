@@ -25,6 +25,8 @@ MAX_TOKENS_PER_USER = 100
 #: Maximum number of records in each of the two audit logs: one for users and members, and one for
 #: tubes. Each log uses about 3 MB of memory on each node.
 MAX_AUDIT_RECORDS = 10_000
+#: Maximum number of successful permission checks that a node remembers (about 2 MB).
+MAX_CACHED_RIGHTS = 4_096
 
 _ALL = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
 _NONE = Tubes([], Right.READ)
@@ -95,6 +97,8 @@ class _Principal(msgspec.Struct, gc=False):
     identity: str
     user: User | None
     expires_ms: float = inf
+    #: The user, if they have a quota for puts.
+    payer: User | None = None
 
 
 _INVALID = _Principal("", "", None, -inf)
@@ -125,6 +129,9 @@ class Access:
         self._tubes: dict[tuple[str, Right], Tubes] = {}
         #: Cache of the logins that have been valid. It is cleared when any user changes.
         self._principals: dict[Login | None, _Principal] = {}
+        #: Cache of the rights that logins have on tubes, with the time at which each login expires.
+        #: It is cleared when any user changes, or when it is full.
+        self._granted: dict[tuple[Login | None, Right, str], float] = {}
 
     def replace(self, name: str, user: User | None) -> None:
         """Add or replace the user `name`, or remove that user if `user` is None."""
@@ -136,6 +143,7 @@ class Access:
         self._operators.discard(name)
         self.generation += 1
         self._principals.clear()
+        self._granted.clear()
         for right in Right:
             self._tubes.pop((name, right), None)
         if user is None:
@@ -173,7 +181,8 @@ class Access:
             user.password is None or user.password.digest != login.proof
         ):
             return _INVALID
-        return _Principal(name, user.identity, user, expires_ms or inf)
+        payer = user if user.has_put_quota else None
+        return _Principal(name, user.identity, user, expires_ms or inf, payer)
 
     def find_user(self, login: Login | None, now_ms: int) -> str | None:
         """Return the name of the user, or None if the login is invalid, revoked or expired."""
@@ -182,7 +191,14 @@ class Access:
 
     def has_right(self, login: Login | None, right: Right, tube: str, now_ms: int) -> bool:
         """Return whether the login has `right` on the tube. Assumes authentication is enabled."""
-        return tube in self.tubes(login, right, now_ms)
+        if now_ms < self._granted.get((login, right, tube), 0):
+            return True
+        if tube not in self.tubes(login, right, now_ms):
+            return False
+        if len(self._granted) >= MAX_CACHED_RIGHTS:
+            self._granted.clear()
+        self._granted[login, right, tube] = self._find_principal(login, now_ms).expires_ms
+        return True
 
     def allows(self, login: Login | None, right: Right, tube: str, now_ms: int) -> bool:
         """Return True if the login has `right` on the tube or if authentication is disabled."""
@@ -190,6 +206,8 @@ class Access:
 
     def is_valid_login(self, login: Login | None, now_ms: int) -> bool:
         """Return True if the login is valid or if authentication is disabled."""
+        if now_ms < self._principals.get(login, _INVALID).expires_ms:
+            return True
         return not self.is_enabled or self.find_user(login, now_ms) is not None
 
     def tubes(self, login: Login | None, right: Right, now_ms: int) -> Tubes:
@@ -303,8 +321,7 @@ class Access:
 
     def find_payer(self, login: Login | None, now_ms: int) -> User | None:
         """Return the user of a login if they have a quota for puts, otherwise None."""
-        user = self._find_principal(login, now_ms).user
-        return user if user is not None and user.has_put_quota else None
+        return self._find_principal(login, now_ms).payer
 
     def find_by_identity(self, identity: str) -> User | None:
         """Return the user with this `identity`, or None if they have been removed."""

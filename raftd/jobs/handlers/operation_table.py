@@ -188,7 +188,7 @@ def check_permission(queue: Queue, session: AnySession, command: object) -> Refu
     _, check = TRANSITIONS[type(command)]
     if check is None or not queue.access.is_enabled:
         return None
-    if queue.access.find_user(session.login, queue.now_ms) is None:
+    if not queue.access.is_valid_login(session.login, queue.now_ms):
         return r.NotAuthorized()
     return check(queue, session, command) if check is not require_user else None
 

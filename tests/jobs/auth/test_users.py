@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.jobs.auth.grants import Tubes
-from raftd.jobs.auth.users import MAX_AUDIT_RECORDS, MAX_GRANTS_PER_USER
+from raftd.jobs.auth.users import MAX_AUDIT_RECORDS, MAX_CACHED_RIGHTS, MAX_GRANTS_PER_USER
 from raftd.jobs.handlers.operation_table import TRANSITIONS, TRANSLATIONS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import load
@@ -64,6 +64,38 @@ def test_changed_permissions_apply_to_open_connections():
     queue.change(g.RemoveToken("ann", "first"))
     assert only(queue.do(put())) == r.NotAuthorized()
     assert only(queue.do(c.Ignore(1, "elsewhere"))) == r.NotAuthorized()
+
+
+def test_grants_are_matched_again_only_after_a_change_or_many_other_tubes(monkeypatch):
+    queue, matched, contains = Secured(), [], Tubes.__contains__
+    login = queue.user("ann", (Right.PUT, "*"))
+    queue.as_user(1, login)
+
+    def record(tubes, tube):
+        matched.append(tube)
+        return contains(tubes, tube)
+
+    def count_matches():
+        matched.clear()
+        assert all(type(only(queue.do(put()))) is r.Inserted for _ in range(3))
+        return len(matched)
+
+    monkeypatch.setattr(Tubes, "__contains__", record)
+    assert (count_matches(), count_matches()) == (1, 0)
+    queue.change(g.AddGrant("ann", Grant(Right.WORK, "*")))
+    assert (count_matches(), count_matches()) == (1, 0)
+    for number in range(MAX_CACHED_RIGHTS):
+        assert queue.machine.access.has_right(login, Right.PUT, str(number), queue.now)
+    assert (count_matches(), count_matches()) == (1, 0)
+
+
+def test_a_remembered_right_ends_with_its_token():
+    queue = Secured()
+    queue.user("ann", (Right.READ, "*"))
+    queue.change(g.AddToken("ann", "short", token_of("short"), 1_000))
+    access, login = queue.machine.access, by_token("short")
+    assert access.has_right(login, Right.READ, "mail", queue.now + 999)
+    assert not access.has_right(login, Right.READ, "mail", queue.now + 1_000)
 
 
 def test_tokens_expire_in_log_time():

@@ -35,6 +35,16 @@ def _revoked_right_stays_cached(original: Any) -> Any:
     return replace
 
 
+@mutant("result of a permission check stays cached", Access, "replace")
+def _check_stays_cached(original: Any) -> Any:
+    def replace(self: Any, name: str, user: User | None) -> None:
+        cached = dict(self._granted)
+        original(self, name, user)
+        self._granted.update(cached)
+
+    return replace
+
+
 @mutant("revoked login stays cached", Access, "replace")
 def _revoked_login_stays_cached(original: Any) -> Any:
     def replace(self: Any, name: str, user: User | None) -> None:
