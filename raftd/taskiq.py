@@ -12,7 +12,8 @@ import logging
 import os
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import suppress
-from functools import partial
+from contextvars import ContextVar
+from functools import partial, wraps
 from math import inf
 from time import monotonic
 from typing import Any
@@ -55,6 +56,7 @@ with check_imports("taskiq"):
         AckableMessage,
         AsyncBroker,
         AsyncResultBackend,
+        AsyncTaskiqTask,
         BrokerMessage,
         TaskiqMessage,
         TaskiqMiddleware,
@@ -75,6 +77,8 @@ _ClientKey = tuple[int, asyncio.AbstractEventLoop]
 _finishing: set[asyncio.Task[None]] = set()
 #: The unit in seconds to which Taskiq rounds the execution time of a task.
 _TIME_UNIT_S = 0.01
+#: Seconds for which `is_result_ready` waits for a result. Only `wait_result` sets them.
+_check_wait_s = ContextVar("raftd_check_wait_s", default=0.0)
 _early_ack_warning = EarlyAckWarning("use the acknowledgement type when_saved")
 
 
@@ -348,6 +352,28 @@ class RaftdBroker(AsyncBroker):
             await asyncio.sleep(REFUSED_RETRY_S)
 
 
+def _wait_at_node(wait_result: Any) -> Any:
+    """Extend `wait_result`, so that it waits for a result at the node instead of sleeping.
+
+    Taskiq has no hook for this, and the backend cannot tell its checks from those of `is_ready`.
+    """
+
+    @wraps(wait_result)
+    async def wait(task: Any, check_interval: float = 0.2, *arguments: Any, **options: Any) -> Any:
+        if not isinstance(task.result_backend, RaftdResultBackend):
+            return await wait_result(task, check_interval, *arguments, **options)
+        previous = _check_wait_s.set(check_interval)
+        try:
+            return await wait_result(task, 0, *arguments, **options)
+        finally:
+            _check_wait_s.reset(previous)
+
+    return wait
+
+
+AsyncTaskiqTask.wait_result = _wait_at_node(AsyncTaskiqTask.wait_result)
+
+
 class RaftdResultBackend(AsyncResultBackend):
     """A result backend for the cluster at `url`, or at `$RAFTD_URL`.
 
@@ -378,9 +404,12 @@ class RaftdResultBackend(AsyncResultBackend):
     async def is_result_ready(self, task_id: str) -> bool:
         """Return whether a task has ended, even if its result was evicted."""
         try:
-            return await self._find_result(task_id) is not None
+            if await self._find_result(task_id) is not None:
+                return True
         except ResultGone:
             return True
+        wait_s = _check_wait_s.get()
+        return wait_s > 0 and await (await self._open_store()).wait(f"result {task_id}", wait_s)
 
     async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[Any]:
         """Return the result of a task. Raises ResultGetError if it is not stored.

@@ -131,9 +131,8 @@ class ChordState:
             return self._claim_failure(member, mark)
         if size is not None and count < size + added:
             return None
-        if size is not None:
-            self._claim(member, self._set_name)
-        key = self._find_claim(member)
+        key = None if size is None else self._claim(member, self._set_name)
+        key = key or self._find_claim(member)
         outcomes = [] if key is None else self._members.values(count)
         # The set can have been dropped during each of these steps.
         (header,), _, mark = self._read(self._values.read(self._header_key))
@@ -158,9 +157,12 @@ class ChordState:
         """The set of the claim on a dropped chord. It is small, so it is among the last to go."""
         return to_set_name(f"failed {self._set_name}")
 
-    def _claim(self, member: str, set_name: str) -> None:
-        claim = f"{self._members.create_idempotency_key()} {member}".encode()
-        self._values.add(self._claim_key, claim, self._ttl_s, set_name=set_name)
+    def _claim(self, member: str, set_name: str) -> str | None:
+        """Claim the chord. Return the idempotency key of the claim, or None if it had one."""
+        key = self._members.create_idempotency_key()
+        claim = f"{key} {member}".encode()
+        is_new = self._values.add(self._claim_key, claim, self._ttl_s, set_name=set_name)
+        return key if is_new else None
 
     def _claim_failure(self, member: str, mark: str) -> ChordCompletion | None:
         self._claim(member, self._failure_set_name)
@@ -188,9 +190,8 @@ class ChordState:
 
     def _remove(self) -> None:
         keys = self._size_key, self._header_key, self._key, self._members_key
-        run_steps(self.client, self._values.deleting(*keys))
-        self._members.clear()
-        self._added.clear()
+        clearing = self._members.clearing(), self._added.clearing()
+        run_steps(self.client, self._values.deleting(*keys), *clearing)
 
 
 def _find_mark(marks: list[str | None], has_size: bool) -> str | None:

@@ -14,6 +14,7 @@ All methods are idempotent. Times are in seconds, and a `ttl` of None means no e
 
 from __future__ import annotations
 
+import asyncio
 import queue
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -34,7 +35,7 @@ from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls import values as value_calls
 from raftd.client.calls.base import Call
-from raftd.client.errors import CONNECTION_ERRORS, ResultGone
+from raftd.client.errors import CONNECTION_ERRORS, RaftdError, ResultGone
 from raftd.client.results import JobInfo
 from raftd.schema.replies import ValueSet
 from raftd.schema.search import Search
@@ -203,8 +204,11 @@ class ResultStore:
                 break
         return values
 
-    def clear(self) -> None:
-        self._client.clear(self._tube, "delayed")
+    def clearing(self) -> Steps[None]:
+        after: int | None = 0
+        while after is not None:
+            (step,) = yield from require(tube_calls.clear(self._tube, "delayed", after))
+            after = step.after
 
     def wait(
         self, key: str, timeout: float | None, is_final: IsFinal = _any_value
@@ -374,3 +378,14 @@ class AsyncResultStore:
 
     async def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
         return await self._client._call(_read(self._tube, key, raise_if_evicted))
+
+    async def wait(self, key: str, timeout: float) -> bool:
+        """Return True as soon as the key has a value, or False after `timeout`."""
+        until_s = monotonic() + timeout
+        call = value_calls.wait_for_value(self._tube, to_unique(key))
+        with suppress(TimeoutError, RaftdError):  # the caller's next read reports any problem
+            async with asyncio.timeout(timeout):
+                if await self._client._call(call):
+                    return True
+        await asyncio.sleep(until_s - monotonic())  # an old cluster rejects the wait
+        return False

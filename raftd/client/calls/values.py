@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from raftd.client.calls import puts
 from raftd.client.calls.base import AwaitedJob, Call
-from raftd.client.core.pending_requests import ignore
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.tube_purposes import VALUE_DELAY_S
@@ -36,6 +35,10 @@ def set_value(
     return Call(value, (r.ValueSet, r.InsertedMany), lambda reply: reply, call.reject, fallback=put)
 
 
-def wait_for_value(tube: str, key: str, after: int = 0) -> Call[None]:
-    """Wait until a value exists whose id is not `after`. Below level 10, `after` is ignored."""
-    return Call(AwaitedJob((tube, key, after)), w.Waited, ignore, wait_s=_MAX_WAIT_S)
+def wait_for_value(tube: str, key: str, after: int = 0) -> Call[bool]:
+    """Wait until a value exists whose id is not `after`. Below level 10, `after` is ignored.
+
+    The result is False if the wait has ended without a value.
+    """
+    awaited = AwaitedJob((tube, key, after))
+    return Call(awaited, w.Waited, lambda reply: reply.outcome == "done", wait_s=_MAX_WAIT_S)
