@@ -6,7 +6,7 @@ import pytest
 
 from raftd.jobs.model.job import JobState
 from raftd.lab.sim.cluster import SimCluster
-from raftd.limits import SESSION_TIMEOUT_MS
+from raftd.limits import SESSION_TIMEOUT_MS, TICK_MS
 from raftd.schema.levels import ATTEMPTS_LEVEL
 from tests.node.harness import Client, follower, restart, started
 
@@ -20,11 +20,28 @@ def stop(cluster: SimCluster, node: int) -> None:
     cluster.crash(node)
 
 
-def reserve(cluster: SimCluster, node: int) -> None:
+def reserve(cluster: SimCluster, node: int) -> Client:
     client = Client(cluster, node)
     client.put(b"a")
     client.reserve()
     assert cluster.run(1_000, lambda: len(client.results) == 2)
+    return client
+
+
+@pytest.mark.parametrize("is_planned", [True, False])
+def test_job_that_was_sent_over_http_outlasts_its_node(is_planned):
+    cluster = started()
+    node = follower(cluster)
+    client = reserve(cluster, node)
+    client.session.leave()
+    client.node.wake()
+    if is_planned:
+        stop(cluster, node)
+    else:
+        cluster.run(TICK_MS + 1)
+        cluster.crash(node)
+    cluster.run(2 * SESSION_TIMEOUT_MS)
+    assert cluster[cluster.leader].machine.jobs[1].state is JobState.RESERVED
 
 
 @pytest.mark.parametrize("role", ["leader", "follower", "only node"])

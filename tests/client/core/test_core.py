@@ -172,6 +172,26 @@ def test_credit_is_sent_for_several_jobs_together():
     assert flow.what == operations.Flow(subscribe.id, 4, 2, 1)
 
 
+def test_credit_that_handlers_need_waits_for_no_tick():
+    peer = Peer()
+    subscription = Subscription(["t"], 100, lambda: None, concurrency=100)
+    peer.attach()
+    peer.core.subscribe(subscription, peer.now_s)
+    (subscribe,) = peer.sent()
+    peer.reply(subscribe.id, r.Subscribed())
+    for number in range(1, 101):
+        peer.reply(subscribe.id, r.Pushed(number, job(number)))
+    for _ in range(20):
+        held = peer.core.take(subscription, peer.now_s)
+        peer.core.finish(held, operations.Delete([held.key]), peer.now_s, 9.0, peer.results.append)
+    sent = peer.sent()
+    flows = [request.what for request in sent if isinstance(request.what, operations.Flow)]
+    assert [flow.credit for flow in flows] == [1] * 8  # then 16 operations are in flight
+    for request in sent:
+        peer.reply(request.id, r.Flowing() if request.what in flows else r.UnchangedJobs([]))
+    assert [request.what.credit for request in peer.sent()] == [12]
+
+
 def test_idle_client_sends_credit_with_the_outcome():
     peer = Peer()
     subscription = Subscription(["t"], 32, lambda: None)

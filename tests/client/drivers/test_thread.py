@@ -12,7 +12,9 @@ from collections.abc import Iterator
 import pytest
 
 from raftd.client import Client
-from raftd.testing.local_cluster import LocalCluster
+from raftd.client.core import deletes, pending_requests
+from raftd.client.drivers import thread
+from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import url
 
 
@@ -21,6 +23,19 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path_factory.mktemp("blocking"), 1) as cluster:
         cluster.leader()
         yield cluster
+
+
+def test_delete_of_a_short_job_waits_for_no_tick(cluster, monkeypatch):
+    monkeypatch.setattr(deletes, "_SEPARATE_DELETES", -1)
+    monkeypatch.setattr(thread, "_SHORT_JOB_S", 60)
+    with Client(url(cluster)) as observer, Client(url(cluster)) as queue:
+        observer.put_many("short", ["a", "b"])
+        jobs = queue.jobs("short", prefetch=64)
+        first = next(jobs)
+        monkeypatch.setattr(pending_requests, "_TICK_S", 60)
+        wait_for(lambda: queue._wake_at_s > queue._now_s + 30 and not queue.core.expects_reply)
+        first.delete(wait=False)
+        assert observer.wait(first.id, timeout=10).outcome == "done"
 
 
 def test_forked_process_cannot_use_the_client(cluster):
