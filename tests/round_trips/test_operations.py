@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 
 from raftd.client.brokers.batches import BATCH_SIZE, call_all
 from raftd.client.calls import jobs as job_calls
@@ -37,7 +38,7 @@ def test_wait_at_another_node_than_the_worker(world):
         world.cluster.run(pause_ms)
         with world.expect("from a delete at the leader to the end of a wait"):
             job.delete(wait=False)
-            world.run_until(outcomes.__len__)
+            world.run_until(partial(len, outcomes))
         assert outcomes[0].outcome == "done"
 
 
@@ -53,15 +54,19 @@ def test_worker_without_spare_jobs_receives_the_next_with_its_delete(world):
 
 def test_job_over_http(world):
     SimClient(world).put("mail", "x")
-    responses = []
-    send = world.connect(world.listeners.http(world.node).connect(), responses.append)
+    responses, http = [], world.listeners.http(world.node)
+    send = world.connect(http.connect(), responses.append)
+
+    def has_response():
+        http._clock.advance(0)  # the listener checks that a reply has been sent
+        return bool(responses)
 
     def request(method, path, **fields):
         body = json.dumps(fields)
         head = f"Host: a\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
         responses.clear()
         send(f"{method} {path} HTTP/1.1\r\n{head}\r\n\r\n{body}".encode())
-        world.run_until(responses.__len__)
+        world.run_until(has_response)
         head, _, body = b"".join(responses).partition(b"\r\n\r\n")
         assert head.startswith(b"HTTP/1.1 20"), body
         return body

@@ -35,7 +35,7 @@ def _revoked_right_stays_cached(original: Any) -> Any:
     return replace
 
 
-@mutant("result of a permission check stays cached", Access, "replace")
+@mutant("result of a permission check stays cached", Access, "replace", seed=25)
 def _check_stays_cached(original: Any) -> Any:
     def replace(self: Any, name: str, user: User | None) -> None:
         cached = dict(self._granted)
