@@ -74,7 +74,7 @@ def test_chord_member_needs_two_round_trips_and_a_result_one(app):
 def test_last_member_of_a_chord_shares_its_round_trips(app):
     _, (first, last) = start_chord(app, 2)
     finish(app, first)
-    assert count_waits(partial(finish, app, last)) == 15
+    assert count_waits(partial(finish, app, last)) == 12
 
 
 def test_members_of_a_header_do_not_wait_for_each_other(app):
@@ -215,13 +215,14 @@ def test_redelivered_members_count_once(app, raftd):
     assert not [tube for tube in raftd.tubes() if first.group in tube.tube]
 
 
-@pytest.mark.parametrize("step", ["_find_claim", "end", "_remove"])
+@pytest.mark.parametrize("step", ["values", "end", "_remove"])
 @pytest.mark.parametrize("tasks", [1, 2])
 def test_callback_is_sent_once_if_the_last_worker_is_killed(app, step, tasks):
     group = celery.group([app.signature("callback") for _ in range(tasks)], app=app)
     _, (first, last) = start_chord(app, 2, group if tasks > 1 else None)
     finish(app, first)
-    with patch.object(ChordState, step, side_effect=Killed), pytest.raises(Killed):
+    owner = result_store.ResultStore if step == "values" else ChordState
+    with patch.object(owner, step, side_effect=Killed), pytest.raises(Killed):
         finish(app, last)
     finish(app, first, last)
     assert [request.args for request in take_requests(app)] == [[[0, 1]]] * tasks
