@@ -19,11 +19,19 @@ from raftd.schema.levels import ATTEMPTS_LEVEL
 #: The client confirms pushed jobs once they total this many bytes. Nodes stop pushing at
 #: 1 MiB of unconfirmed jobs.
 _CONFIRM_BYTES = 256 << 10
-#: Credit that a handler needs is sent only while fewer operations are in flight. Beyond that, it is
-#: collected until the next reply.
-_MAX_IN_FLIGHT_FOR_CREDIT = 16
+#: With this many operations in flight, even credit that a handler needs is collected.
+_BUSY_OPERATIONS = 16
+#: Such credit is sent with the next reply, or at this amount. Otherwise, it would follow all the
+#: deletes of a burst, and the next jobs would start and end as a burst again.
+_MAX_NEEDED_CREDIT = 32
 #: Seconds for which a polling program can pause after a timeout without losing its prefetched jobs.
 _POLL_PAUSE_S = 5.0
+
+
+def _needs_credit(subscription: Subscription) -> bool:
+    """Return whether unsent credit leaves no job for the next handler that finishes."""
+    credit = subscription.unsent_credit
+    return credit > 0 and subscription.prefetch - credit <= subscription.concurrency
 
 
 class Subscriptions(CancelNotices):
@@ -145,21 +153,17 @@ class Subscriptions(CancelNotices):
         is_idle = not subscription.ready and not subscription.delivered
         if is_idle and (last := self.reservations.get(subscription.last_key)):
             is_idle = last.is_delivered  # otherwise, it has left `ready` for a pending `deliver`
-        if subscription.unsent_credit >= (1 if is_idle else max(1, subscription.prefetch // 2)):
-            self._send_credit(subscription)
-        else:
-            self._send_needed_credit(subscription)
-
-    def _send_needed_credit(self, subscription: Subscription) -> None:
-        """Send the credit if no job would be left for the next handler that finishes."""
-        spare_jobs = subscription.prefetch - subscription.unsent_credit - subscription.concurrency
-        is_needed = subscription.unsent_credit > 0 and spare_jobs <= 0
-        if is_needed and len(self._in_flight) < _MAX_IN_FLIGHT_FOR_CREDIT:
+        threshold = 1 if is_idle else max(1, subscription.prefetch // 2)
+        if _needs_credit(subscription):
+            is_busy = len(self._in_flight) >= _BUSY_OPERATIONS
+            threshold = min(threshold, _MAX_NEEDED_CREDIT if is_busy else 1)
+        if subscription.unsent_credit >= threshold:
             self._send_credit(subscription)
 
     def _replies_received(self, now_s: float) -> None:
         for subscription in self._subscriptions.values():
-            self._send_needed_credit(subscription)
+            if _needs_credit(subscription):
+                self._send_credit(subscription)
         self._send(now_s)
 
     def _send_credit(self, subscription: Subscription) -> None:

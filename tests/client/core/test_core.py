@@ -181,14 +181,13 @@ def test_credit_that_handlers_need_waits_for_no_tick():
     peer.reply(subscribe.id, r.Subscribed())
     for number in range(1, 101):
         peer.reply(subscribe.id, r.Pushed(number, job(number)))
-    for _ in range(20):
+    for _ in range(52):
         held = peer.core.take(subscription, peer.now_s)
         peer.core.finish(held, operations.Delete([held.key]), peer.now_s, 9.0, peer.results.append)
     sent = peer.sent()
     flows = [request.what for request in sent if isinstance(request.what, operations.Flow)]
-    assert [flow.credit for flow in flows] == [1] * 8  # then 16 operations are in flight
-    for request in sent:
-        peer.reply(request.id, r.Flowing() if request.what in flows else r.UnchangedJobs([]))
+    assert [flow.credit for flow in flows] == [1] * 8 + [32]  # 16 operations make it busy
+    peer.reply(sent[0].id, r.UnchangedJobs([]))
     assert [request.what.credit for request in peer.sent()] == [12]
 
 
