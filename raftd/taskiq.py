@@ -355,7 +355,7 @@ class RaftdBroker(AsyncBroker):
 def _wait_at_node(wait_result: Any) -> Any:
     """Extend `wait_result`, so that it waits for a result at the node instead of sleeping.
 
-    Taskiq has no hook for this, and the backend cannot tell its checks from those of `is_ready`.
+    Taskiq has no hook for this: `is_ready`, which must not wait, calls the same backend method.
     """
 
     @wraps(wait_result)

@@ -30,7 +30,7 @@ _LIMIT_S = 5
 
 
 class Counts(NamedTuple):
-    """The log entries of an operation, and what it has waited for in sequence."""
+    """The log entries of an operation, and its sequential round trips and fsyncs."""
 
     entries: int
     client_trips: float
@@ -85,7 +85,7 @@ class SlowWorld:
     @contextmanager
     def expect(self, operation):
         """Check that the block has the counts of a row in the manual."""
-        self.cluster.run(150)  # let credit be sent, and the log be sealed
+        self.cluster.run(150)  # longer than the timers for credit and for the seal
         log = self.cluster[self.cluster.leader].raft.log
         first_index, began_us = log.last_index, self.scheduler.now_us
         yield
