@@ -19,8 +19,19 @@ from raftd.schema.levels import ATTEMPTS_LEVEL
 #: The client confirms pushed jobs once they total this many bytes. Nodes stop pushing at
 #: 1 MiB of unconfirmed jobs.
 _CONFIRM_BYTES = 256 << 10
+#: With this many operations in flight, even credit that a handler needs is collected.
+_BUSY_OPERATIONS = 16
+#: Such credit is sent with the next reply, or at this amount. Otherwise, it would follow all the
+#: deletes of a burst, and the next jobs would start and end as a burst again.
+_MAX_NEEDED_CREDIT = 32
 #: Seconds for which a polling program can pause after a timeout without losing its prefetched jobs.
 _POLL_PAUSE_S = 5.0
+
+
+def _needs_credit(subscription: Subscription) -> bool:
+    """Return whether unsent credit leaves no job for the next handler that finishes."""
+    credit = subscription.unsent_credit
+    return credit > 0 and subscription.prefetch - credit <= subscription.concurrency
 
 
 class Subscriptions(CancelNotices):
@@ -127,8 +138,8 @@ class Subscriptions(CancelNotices):
         """Return one credit to a finished job's subscription.
 
         Each credit lets the node push one more job. Credits are sent once they reach half the
-        prefetch count, or at the next tick. An idle client sends them at once, because they then
-        share a commit with the job's outcome.
+        prefetch count, or at the next tick. They are sent sooner if a handler needs them. An idle
+        client sends them at once, because they then share a commit with the job's outcome.
         """
         subscription = reservation.subscription
         if (
@@ -142,8 +153,18 @@ class Subscriptions(CancelNotices):
         is_idle = not subscription.ready and not subscription.delivered
         if is_idle and (last := self.reservations.get(subscription.last_key)):
             is_idle = last.is_delivered  # otherwise, it has left `ready` for a pending `deliver`
-        if subscription.unsent_credit >= (1 if is_idle else max(1, subscription.prefetch // 2)):
+        threshold = 1 if is_idle else max(1, subscription.prefetch // 2)
+        if _needs_credit(subscription):
+            is_busy = len(self._in_flight) >= _BUSY_OPERATIONS
+            threshold = min(threshold, _MAX_NEEDED_CREDIT if is_busy else 1)
+        if subscription.unsent_credit >= threshold:
             self._send_credit(subscription)
+
+    def _replies_received(self, now_s: float) -> None:
+        for subscription in self._subscriptions.values():
+            if _needs_credit(subscription):
+                self._send_credit(subscription)
+        self._send(now_s)
 
     def _send_credit(self, subscription: Subscription) -> None:
         credit = max(0, subscription.unsent_credit)
