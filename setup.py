@@ -50,7 +50,7 @@ setup(
         "raftd.lab.bench": ["layers.json"],
         # Other subdirectories can hold the data and private keys of the examples.
         "raftd.conf": ["*.yaml", "*.cfg", "kubernetes/*.*", "monitoring/*.*", "systemd/*.*"],
-        "raftd.docs": ["*.md", "reference/*.md"],
+        "raftd.docs": ["*.md", "reference/*.md", "moved.yaml"],
         "raftd.web": ["page/*"],
     },
     package_dir=mapped_packages,

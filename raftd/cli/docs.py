@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
+from typing import cast
 
 import click
 
@@ -11,17 +13,6 @@ import raftd
 
 #: A heading, or a code block, in which `#` starts a comment.
 _HEADING = re.compile(r"^```.*?^```|^(#+) ([^\n]+)", re.MULTILINE | re.DOTALL)
-#: The pages that have taken over sections of a page. Messages and alerts of released versions name
-#: these sections by their former page.
-_MOVED_TO = {
-    "frameworks": ("celery", "dramatiq", "taskiq"),
-    "operations": ("members", "backups", "upgrades", "sizing", "troubleshooting", "commands"),
-    "queues": ("jobs", "schedules"),
-    "security": ("users",),
-    "workflows": ("autoscaling",),
-}
-#: The former title of a page, as an anchor.
-_FORMER_TITLES = {"queues": "jobs-policies-and-schedules"}
 
 
 def find_shipped_directory(name: str) -> Path:
@@ -30,10 +21,20 @@ def find_shipped_directory(name: str) -> Path:
     return package / name if (package / name).is_dir() else package.parent / name
 
 
+@cache
 def find_pages() -> dict[str, Path]:
     """Return the files of the manual by page name."""
     paths = find_shipped_directory("docs").rglob("*.md")
     return {path.stem: path for path in sorted(paths, key=lambda path: path.stem)}
+
+
+@cache
+def read_moved() -> dict[str, dict[str, str]]:
+    """Return the current place of each former section, by page and anchor."""
+    import yaml
+
+    path = find_shipped_directory("docs") / "moved.yaml"
+    return cast(dict[str, dict[str, str]], yaml.safe_load(path.read_bytes()))
 
 
 def make_anchor(title: str) -> str:
@@ -41,6 +42,7 @@ def make_anchor(title: str) -> str:
     return re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-")
 
 
+@cache
 def split_sections(text: str) -> dict[str, str]:
     """Return the sections of a page by anchor. Each section includes its subsections."""
     headings = [match for match in _HEADING.finditer(text) if match[1]]
@@ -54,23 +56,21 @@ def split_sections(text: str) -> dict[str, str]:
 def read_section(page: str, name: str = "") -> str:
     """Return the section with this name, or else the first whose name starts with it.
 
-    The section can have moved to another page. Without a name, return the page. Raises UsageError.
+    The name can also be that of a former section. Without a name, return the page. Raises
+    UsageError.
     """
-    pages = find_pages()
-    text = pages[page].read_text(encoding="utf-8")
-    own = split_sections(text)
-    sections = dict(own)
-    for other in _MOVED_TO.get(page, ()):
-        for anchor, section in split_sections(pages[other].read_text(encoding="utf-8")).items():
-            sections.setdefault(anchor, section)
-    if page in _FORMER_TITLES:
-        sections[_FORMER_TITLES[page]] = text
-    anchor = make_anchor(name)
-    for candidate in (anchor, *sections):
-        if candidate in sections and candidate.startswith(anchor):
+    text = find_pages()[page].read_text(encoding="utf-8")
+    if not name:
+        return text
+    sections, moved, anchor = split_sections(text), read_moved().get(page, {}), make_anchor(name)
+    for candidate in (anchor, *sections, *moved):
+        if candidate.startswith(anchor) and candidate in sections:
             return sections[candidate]
-    related = f"; related pages: {', '.join(_MOVED_TO[page])}" if page in _MOVED_TO else ""
-    raise click.UsageError(f"no section {name!r}; available: {', '.join(own)}{related}")
+        if candidate.startswith(anchor) and candidate in moved:
+            return read_section(*moved[candidate].split("#"))
+    pages = sorted({target.partition("#")[0] for target in moved.values()} - {page})
+    related = f"; related pages: {', '.join(pages)}" if pages else ""
+    raise click.UsageError(f"no section {name!r}; available: {', '.join(sections)}{related}")
 
 
 @click.command(short_help="Show the manual.")

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from click.testing import CliRunner
 
-from raftd.cli.docs import docs, make_anchor
+from raftd.cli.docs import docs, find_pages, read_moved, split_sections
+from tests.released.versions import RELEASED, extract_source
 
 
 def run(*arguments: str):
@@ -39,40 +42,33 @@ def test_section_is_shown_with_its_subsections():
     assert "### Kept data" in run("sizing", "limits").output
 
 
-#: The sections of the pages that have been split since.
-FORMER_SECTIONS = {
-    "operations": """
-        start-stop-and-reload settings add-replace-and-remove-nodes automatic-membership
-        manual-membership backup-and-restore test-a-backup recover-from-the-loss-of-a-majority
-        change-node-addresses upgrade logging memory kept-data disk check-for-damage commands
-        troubleshooting
-    """,
-    "security": """
-        set-up-tls connect-clients users-and-permissions credentials regain-access limits audit-log
-        renew-and-revoke-certificates switch-a-running-cluster-to-tls browsers data-at-rest
-        untrusted-input refused-connections-and-requests
-    """,
-    "queues": """
-        managing-policies retries-and-dead-letters failures time-limits cancelling headers
-        waiting-and-results progress search pausing limits unique-and-delayed-jobs
-        putting-into-several-tubes temporary-tubes schedules terms-in-other-systems
-    """,
-    "frameworks": """
-        celery dramatiq taskiq results several-applications moving-from-redis monitoring
-        messages-sent-by-tasks failures job-size comparison-with-redis-and-rabbitmq
-    """,
-    "workflows": """
-        groups ordered-groups effects-on-a-group parent-jobs atomic-steps replacing-a-job
-        limits-and-rights transactional-outbox scaling-workers-with-keda
-    """,
-}
+#: The first level whose release has `raftd docs`, and therefore accepts each of its headings.
+FIRST_LEVEL_WITH_COMMAND = 8
 
 
-@pytest.mark.parametrize("page", FORMER_SECTIONS)
-def test_sections_are_found_under_their_former_page(page):
-    for anchor in FORMER_SECTIONS[page].split():
-        heading = run(page, anchor).output.partition("\n")[0]
-        assert make_anchor(heading.lstrip("# ")) == anchor
+@pytest.mark.parametrize("level", RELEASED)
+def test_names_of_released_versions_are_accepted(level, tmp_path):
+    source, names = extract_source(level, tmp_path, "raftd", "docs", "conf", "README.md"), set()
+    for path in (
+        path for path in source.rglob("*") if path.suffix in (".py", ".md", ".yml", ".js")
+    ):
+        text = path.read_text()
+        names.update(re.findall(r"`raftd docs ([a-z-]+) ?([a-z -]*)`", text))
+        names.update(re.findall(r"([a-z-]+)\.md#([\w-]+)", text))
+        if path.suffix == ".md" and path.parent != source:
+            anchors = split_sections(text) if level >= FIRST_LEVEL_WITH_COMMAND else [""]
+            names.update((path.stem, anchor) for anchor in anchors)
+    assert names
+    assert sorted(name for name in names if run(*name).exit_code) == []
+
+
+def test_former_sections_lead_to_current_ones():
+    pages = {name: split_sections(path.read_text()) for name, path in find_pages().items()}
+    for page, moved in read_moved().items():
+        for anchor, target in moved.items():
+            other, _, section = target.partition("#")
+            assert anchor not in pages[page], f"{page}#{anchor} has not moved"
+            assert section in ("", *pages[other]), f"{page}#{anchor}: {target} does not exist"
 
 
 @pytest.mark.parametrize(

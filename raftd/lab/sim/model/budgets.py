@@ -78,8 +78,8 @@ def list_items(model: Model) -> list[KeptItem]:
     for job in sizes.find_values(model):
         if job["value"][1] is not None and not job["value"][2]:
             order, id = (job["created"], _VALUE, job["id"]), job["id"]
-            item = KeptItem("results", job["value"][1], order, _VALUE, id, *_measure(job))
-            items.append(item._replace(tube=job["tube"] if model.level >= LEVEL else ""))
+            owner, tube = job["value"][1], job["tube"] if model.level >= LEVEL else ""
+            items.append(KeptItem("results", owner, order, _VALUE, id, *_measure(job), tube))
     return items if model.level < LEVEL else items + list_sets(model) + _list_errors(model)
 
 
