@@ -7,7 +7,7 @@ from itertools import islice
 
 from raftd.client.tls import describe_connection_error, open_connection
 from raftd.client.url import HostPort
-from raftd.common.addresses import format_address, is_loopback
+from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
 from raftd.wire.line_reply_parser import ReplyParser
 
@@ -25,7 +25,6 @@ class Beanstalkd:
 
     def __init__(self, address: HostPort, timeout_s: float) -> None:
         self.address = format_address(*address)
-        self.is_local = is_loopback(address[0])
         self._parser = ReplyParser()
         self._watched = "default"
         try:
@@ -64,6 +63,12 @@ class Beanstalkd:
         """Return the id of the tube's next job in a state."""
         self._request([f"use {tube}"], b"USING")
         return next(iter(self._read_jobs([f"peek-{state}"], b"FOUND")), None)
+
+    def put_empty(self, tube: str, delay_s: int) -> int | None:
+        """Put a job without a body. Return its id, or None if the server rejects it."""
+        self._request([f"use {tube}"], b"USING")
+        (reply,) = self._exchange([f"put 0 {delay_s} 1 0\r\n"])
+        return int(reply.split()[1]) if reply.startswith(b"INSERTED ") else None
 
     def reserve(self, tube: str, count: int) -> dict[int, bytes]:
         """Reserve up to `count` ready jobs, the most urgent first, and return their bodies."""

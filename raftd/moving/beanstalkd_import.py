@@ -4,7 +4,9 @@ Each batch is read, stored with a checkpoint that lists its jobs, and then delet
 import that finds a checkpoint therefore starts by deleting the listed jobs.
 
 Each process of beanstalkd has its own checkpoint, because one address can lead to different servers
-from different machines. A restarted server is recognized by the jobs that its checkpoint lists.
+from different machines. Two servers can even have equal jobs with equal ids, so only a marker
+identifies a restarted server: a delayed job that the import keeps there while a batch is in both
+places. The marker is newer than the batch, so the server cannot reuse the ids of the batch either.
 
 beanstalkd cannot list jobs. Ready jobs are reserved, which yields them in order and withholds them
 from workers. Other jobs are found by probing the ids around the one job that `peek-buried`,
@@ -54,8 +56,6 @@ class _Note(msgspec.Struct):
     #: The process of beanstalkd in which the ids are valid.
     server: str
     jobs: dict[int, str]
-    #: The host name of the server, if its address is on loopback and so does not identify it.
-    host: str = ""
 
 
 class _Found(NamedTuple):
@@ -65,6 +65,10 @@ class _Found(NamedTuple):
 
 def _digest(*parts: bytes) -> str:
     return blake2b(b" ".join(parts), digest_size=8).hexdigest()
+
+
+def _marker_tube(checkpoint: Checkpoint) -> str:
+    return f"{checkpoint.tube};marker"
 
 
 def _count(tube: Fields, *states: str) -> int:
@@ -97,7 +101,6 @@ class BeanstalkdImport:
         self._timeout_s = timeout_s
         self._stats = source.stats()
         self._server = self._stats.get("id", self._stats["pid"])
-        self._host = self._stats.get("hostname", "") if source.is_local else ""
         #: The beginning of the names of all checkpoints for this address.
         self._prefix = f"beanstalkd;{_digest(source.address.lower().encode())}"
         name = f"{self._prefix};{_digest(self._server.encode())}"
@@ -153,6 +156,11 @@ class BeanstalkdImport:
             self._tally.warn(
                 "beanstalkd has workers: a job that they take while it is being moved runs twice"
             )
+        if self._stats.get("draining") == "true":  # it rejects the marker
+            self._tally.warn(
+                "beanstalkd is draining: if the import is interrupted, finish it before you "
+                "restart beanstalkd, or its last batch is moved twice"
+            )
         source_bytes = int(self._stats["max-job-size"])
         if source_bytes > self._max_job_bytes:
             self._tally.warn(
@@ -182,7 +190,7 @@ class BeanstalkdImport:
         """Take the checkpoint, and delete the jobs that another import has left at the source."""
         note = self._checkpoint.take()
         if note and note != self._note:
-            self._undeleted = self._recognize(note)
+            self._undeleted = self._recognize(note, None)
             self._delete_stored()
         self._note = note
 
@@ -192,10 +200,12 @@ class BeanstalkdImport:
             job = other.find()
             if job is None or other.tube == self._checkpoint.tube:
                 continue
-            if self._recognize(job.body):
-                self._undeleted |= self._recognize(other.take())
+            marker = self._source.find_next(_marker_tube(other), "delayed")
+            if marker is not None or self._recognize(job.body, None):
+                self._undeleted |= self._recognize(other.take(), marker)
                 self._delete_stored()
                 if not self._undeleted:
+                    self._delete_markers(other)
                     other.remove()
             elif job.state == "ready":
                 self._tally.warn(
@@ -204,16 +214,13 @@ class BeanstalkdImport:
                     f"`raftd tube clear '{other.tube}' ready`"
                 )
 
-    def _recognize(self, encoded: bytes) -> dict[int, str]:
-        """Return the jobs of a note that the source has. A restarted source can reuse ids."""
-        note = msgspec.json.decode(encoded, type=_Note) if encoded else None
-        if note is None or note.host not in ("", self._host):
+    def _recognize(self, encoded: bytes, marker: int | None) -> dict[int, str]:
+        """Return the jobs of a note that the source has. `marker` is the id of its marker."""
+        if not encoded:
             return {}
-        stats = self._source.stats()
-        jobs = self._source.describe_jobs(list(note.jobs))
-        if note.server != self._server:
-            has_log, uptime_s = int(stats.get("binlog-current-index", 0)), int(stats["uptime"])
-            jobs = {id: job for id, job in jobs.items() if has_log and int(job["age"]) >= uptime_s}
+        note = msgspec.json.decode(encoded, type=_Note)
+        ids = [id for id in note.jobs if note.server == self._server or id < (marker or 0)]
+        jobs = self._source.describe_jobs(ids)
         return {
             id: note.jobs[id]
             for id, body in self._source.peek(list(jobs)).items()
@@ -231,7 +238,18 @@ class BeanstalkdImport:
 
     def _remove_checkpoint(self) -> None:
         if self._checkpoint.note == self._note and not self._undeleted:
+            self._delete_markers(self._checkpoint)
             self._checkpoint.remove()
+
+    def _renew_marker(self) -> None:
+        marker = self._source.put_empty(_marker_tube(self._checkpoint), MAX_TIME_S)
+        if marker is not None:
+            self._delete_markers(self._checkpoint, keep=marker)
+
+    def _delete_markers(self, checkpoint: Checkpoint, keep: int | None = None) -> None:
+        tube = _marker_tube(checkpoint)
+        while (id := self._source.find_next(tube, "delayed")) is not None and id != keep:
+            self._source.delete([id])
 
     # -- moving -------------------------------------------------------------------------------
 
@@ -270,8 +288,10 @@ class BeanstalkdImport:
         found = [item for item in found if item.id not in self._undeleted]
         batch = found[: self._count_fitting(found)]
         digests = {id: _digest(job.tube.encode(), job.data) for id, job in batch}
-        note = msgspec.json.encode(_Note(self._server, self._undeleted | digests, self._host))
+        note = msgspec.json.encode(_Note(self._server, self._undeleted | digests))
         with delay_signals():  # a stored job that stays at the source could run twice
+            if batch:
+                self._renew_marker()
             is_stored = bool(batch) and self._checkpoint.store((job for _, job in batch), note)
             if is_stored:
                 self._note = note
@@ -281,6 +301,8 @@ class BeanstalkdImport:
                     self._moved[job.tube] += 1
                 for id in digests.keys() & self._delete_stored():
                     self._tally.warn(f"a worker of beanstalkd took job {id}, which may run twice")
+            if not self._undeleted:
+                self._delete_markers(self._checkpoint)
             others = found[len(batch) :] if is_stored else found
             self._source.release({id: job.priority or 0 for id, job in others})
             self._take_checkpoint()

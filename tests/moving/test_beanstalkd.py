@@ -32,6 +32,8 @@ pytestmark = [
 
 JOBS = int(os.environ.get("MOVED_JOBS", "3000"))
 DAY_S = 86_400
+#: The number of jobs that an interrupted import adds to beanstalkd.
+MARKERS = 1
 
 
 class Source:
@@ -146,7 +148,7 @@ def test_a_stored_job_is_not_moved_again_even_if_it_is_done(
     source.start("-b", tmp_path)
     source.put(b"job", state)
     import_without_deleting(raftd, source)
-    assert (source.count(), queue.clear("mail", state)) == (1, 1)
+    assert (source.count(), queue.clear("mail", state)) == (1 + MARKERS, 1)
     if restarts:
         source.start("-b", tmp_path)
     source.put(b"job")
@@ -185,18 +187,34 @@ def test_servers_with_the_same_address_keep_their_own_checkpoints(raftd, queue, 
     assert [stats.tube for stats in queue.tubes()] == ["default", "mail"]
 
 
-def test_an_equal_job_of_another_machine_is_moved(
-    raftd, queue, source, namesake, tmp_path, monkeypatch
-):
+def test_an_equal_job_of_another_server_is_moved(raftd, queue, source, namesake, tmp_path):
     source.put(b"job")
     import_without_deleting(raftd, source)
     namesake.start("-b", tmp_path)
     namesake.put(b"job")
     namesake.start("-b", tmp_path)
-    stats = Beanstalkd.stats
-    monkeypatch.setattr(Beanstalkd, "stats", lambda self: stats(self) | {"hostname": "other"})
-    raftd(f"import {namesake.url}")
+    assert "imported 1 job" in raftd(f"import {namesake.url}").stderr
+    assert "imported 0 jobs" in raftd(f"import {source.url}").stderr
     assert bodies(queue, "mail") == [b"job", b"job"]
+
+
+def test_an_equal_job_in_a_new_binlog_is_moved(raftd, queue, source, tmp_path):
+    id = source.put(b"job")
+    import_without_deleting(raftd, source)
+    source.start("-b", tmp_path)
+    assert source.put(b"job") == id
+    source.start("-b", tmp_path)
+    raftd(f"import {source.url}")
+    assert bodies(queue, "mail") == [b"job", b"job"]
+
+
+def test_a_draining_server_is_imported_without_a_marker(raftd, queue, source):
+    source.put(b"job")
+    source.process.send_signal(signal.SIGUSR1)
+    wait_for(lambda: b"draining: true" in source.send(b"stats")[-1], 60)
+    import_without_deleting(raftd, source)
+    assert "beanstalkd is draining" in raftd(f"import {source.url}").stderr
+    assert (source.count(), bodies(queue, "mail")) == (0, [b"job"])
 
 
 def test_a_checkpoint_for_the_address_alone_is_continued(raftd, queue, source):
@@ -246,7 +264,7 @@ def test_a_full_tube_loses_no_job_and_keeps_the_order(raftd, queue, source, stat
         source.put(b"%d" % number, state)
     with failing(Checkpoint, "_wait_for_room", bool):
         raftd(f"import {source.url}", 1)
-    assert source.count() == 3
+    assert source.count() == 3 + MARKERS
     queue.set_policy("mail", None)
     raftd(f"import {source.url}")
     assert b"".join(bodies(queue, "mail")) == b"01234567"
