@@ -32,6 +32,7 @@ from raftd.pki.authority import new_authority, new_client, new_node, read_key, s
 from raftd.testing.local_cluster import wait_for
 from raftd.wire.client import Members, MembersRequest
 from tests.client.variants import VARIANTS
+from tests.pki.harness import append, new_hierarchy
 
 
 @pytest.fixture(scope="module")
@@ -202,6 +203,31 @@ def test_twisted_client_uses_no_deprecated_functions(directory):
         None
     )
     connection.makeConnection(StringTransport())
+
+
+def test_twisted_client_sends_intermediate_certificates(tmp_path):
+    root, intermediate = new_hierarchy()
+    save(tmp_path, "ca", root)
+    save(tmp_path, "node", new_node(root, "t", 1, [], 9))
+    save(tmp_path, "me", new_client(intermediate, "t", "me", 9))
+    append(tmp_path / "me.pem", intermediate.certificate.public_bytes(Encoding.PEM))
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "ca.pem")
+    context.load_cert_chain(tmp_path / "node.pem", tmp_path / "node.key")
+    context.verify_mode = ssl.CERT_REQUIRED
+    incoming, outgoing, transport = ssl.MemoryBIO(), ssl.MemoryBIO(), StringTransport()
+    node = context.wrap_bio(incoming, outgoing, server_side=True)
+    files = TlsFiles(*(str(tmp_path / name) for name in ("ca.pem", "me.pem", "me.key")))
+    factory = build_tls_wrapper(files)(Factory.forProtocol(Protocol), "localhost")
+    client = factory.buildProtocol(None)
+    client.makeConnection(transport)
+    incoming.write(transport.value())
+    transport.clear()
+    with pytest.raises(ssl.SSLWantReadError):
+        node.do_handshake()
+    client.dataReceived(outgoing.read())
+    incoming.write(transport.value())
+    node.do_handshake()
+    assert node.getpeercert()
 
 
 def test_names_in_a_certificate_have_no_final_dot():

@@ -200,7 +200,7 @@ def build_tls_wrapper(files: TlsFiles, reactor: Any = None) -> Callable[[Any, st
     Raises ValueError for unusable files.
     """
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
-    from cryptography.x509 import load_pem_x509_certificate
+    from cryptography.x509 import load_pem_x509_certificates
     from twisted.internet import ssl as typed
     from twisted.protocols.tls import TLSMemoryBIOFactory
 
@@ -218,11 +218,11 @@ def build_tls_wrapper(files: TlsFiles, reactor: Any = None) -> Callable[[Any, st
             trusted = ssl.trustRootFromCertificates(authorities)
         if files.certificate is not None:
             # Avoid ssl.PrivateCertificate, which uses a deprecated pyOpenSSL API.
-            certificate = load_pem_x509_certificate(read_bytes(files.certificate))
+            certificate, *chain = load_pem_x509_certificates(read_bytes(files.certificate))
             key = load_pem_private_key(read_bytes(files.key or files.certificate), None)
             if key.public_key() != certificate.public_key():
                 raise ValueError("the key does not match the certificate")
-            identity = {"certificate": certificate, "privateKey": key}
+            identity = {"certificate": certificate, "privateKey": key, "extraCertChain": chain}
     except Exception as error:  # OpenSSL and Twisted raise many exception types
         raise ValueError(files.describe_problem(error)) from None
 
