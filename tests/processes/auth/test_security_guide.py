@@ -196,6 +196,23 @@ def test_replace_the_authority(site):
     site.reload_and_connect()
 
 
+def test_replace_another_authority(site):
+    trust, issue, distrust = find_steps("Replace the authority")
+    site.follow(trust)
+    site.reload_and_connect()
+    site.run("rm tls/node-* tls/operator.* tls/shop.*")
+    create = re.search(r"create each\s+client's files with (`.*?`)", GUIDE)[1]
+    commands, copies = issue.split("Copy", 1)
+    site.follow(commands)
+    for name in CLIENTS:
+        site.follow(create, client=name)
+        site.copy(["NAME.key"], name)
+    site.follow(f"Copy{copies}")
+    site.reload_and_connect()
+    site.follow(distrust)
+    site.reload_and_connect()
+
+
 def test_switch_a_running_cluster_to_tls(tmp_path):
     def configure(settings):
         for node in site.nodes:
