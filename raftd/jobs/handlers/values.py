@@ -61,6 +61,8 @@ def store_value(
         return r.InsertedMany(0, 1, False)
     else:
         keeping = Keeping(owner, set_name, value.is_final and not set_name)
+        # A quota counts only the bytes. Otherwise, a workflow's links could always reject its put.
+        cost.jobs = 0
         rejection = admission.admit_value(queue, session, cost)
     if rejection:
         return rejection

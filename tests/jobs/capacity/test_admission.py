@@ -94,6 +94,17 @@ def test_values_of_a_user_who_does_not_work_stop_at_the_quota():
     assert replies.index(r.OverQuota()) == 2
 
 
+@pytest.mark.parametrize("session", [ANN, PRODUCER], ids=["worker", "producer"])
+def test_values_leave_the_quota_of_jobs_to_the_put_that_follows_them(session):
+    queue = Tenants()
+    for name in ("ann", "web"):
+        queue.change(SetQuota(name, Quota(jobs_per_s=2)))
+    for number in range(50):
+        assert type(queue.perform(value(f"link {number}"), session)) is r.InsertedMany
+    replies = [queue.put(session=session) for _ in range(11)]
+    assert replies.index(r.OverQuota()) == 10
+
+
 def test_occurrences_count_toward_the_quota_of_the_schedules_owner():
     queue = Tenants()
     queue.perform(o.SetSchedule("beat", o.Plan("mail", JOB, every_ms=100, headers=HEADERS)))

@@ -181,9 +181,10 @@ def _put_value(
         if set_name and budgets.is_dropped(model, put.tube, set_name):
             return [_INSERTED_MANY, 0, 1, False]
         value, is_worker = [name, owner, set_name, is_final and not set_name], access.may_work(user)
+        cost.jobs = 0
         refusal = capacity.admit(model, None if is_worker else user, cost, is_worker)
         if is_worker and not refusal:
-            access.jobs_created(model, user, 1, len(body) + cost.other)
+            access.jobs_created(model, user, 0, len(body) + cost.other)
     if refusal:
         return refusal
     id = store_value(model, put.tube, value, (pri, ttr_ms, body), put.ttl_ms)
