@@ -6,7 +6,7 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -297,15 +297,21 @@ class RaftdBackend(KeyValueStoreBackend):
                 return endings.to_meta(pending[key], value)
             return self.decode_result(value)
 
+        def check() -> None:
+            """Call `on_interval`, which reads earlier tasks. An outage does not end the wait."""
+            if on_interval is not None:
+                with suppress(*CONNECTION_ERRORS):
+                    on_interval()
+
         pending = {self._to_key(id): id for id in task_ids}
-        changes = self._values.watch(list(pending), timeout, is_ready, interval or 0.5, on_interval)
+        changes = self._values.watch(list(pending), timeout, is_ready, interval or 0.5, check)
         try:
             for key, value in changes:
                 if on_message is not None:
                     on_message(to_meta(key, value))
                 meta = to_meta(key, value)
-                if on_interval is not None and meta["status"] in states.PROPAGATE_STATES:
-                    on_interval()  # raises the error of an earlier task, which is the cause
+                if meta["status"] in states.PROPAGATE_STATES:
+                    check()  # raises the error of an earlier task, which is the cause
                 if isinstance(value, Ending) or meta["status"] in READY_STATES:
                     yield pending.pop(key), meta
         except CONNECTION_ERRORS as error:

@@ -17,7 +17,7 @@ from dramatiq.results import ResultFailure, ResultMissing, Results  # noqa: E402
 
 import raftd.dramatiq as raftd_dramatiq  # noqa: E402
 import raftd.taskiq as raftd_taskiq  # noqa: E402
-from raftd.client import RaftdError  # noqa: E402
+from raftd.client import RaftdError, Unreachable  # noqa: E402
 from tests.client.harness import record_puts  # noqa: E402
 
 WAIT_S = 20
@@ -70,6 +70,22 @@ def test_celery_reports_a_job_that_expires_during_the_wait(app, raftd, tube):
     raftd.set_policy(tube, {"ttl_s": 0.2})
     with pytest.raises(TaskRevokedError, match="has expired"):
         app.send_task("task").get(timeout=WAIT_S)
+
+
+def test_wait_for_a_chain_outlasts_an_outage(app, monkeypatch):
+    result = (app.signature("first") | app.signature("second")).delay()
+    read_state, reads = app.backend.get_task_meta, []
+
+    def fail_during_the_wait(task_id, cache=True):
+        reads.append(task_id)
+        if len(reads) == 2:  # the first read precedes the wait
+            app.backend.mark_as_done(result.id, 7)
+            raise Unreachable("no quorum")
+        return read_state(task_id, cache)
+
+    monkeypatch.setattr(app.backend, "get_task_meta", fail_during_the_wait)
+    assert result.get(timeout=WAIT_S, interval=0.01) == 7
+    assert reads[:2] == [result.parent.id] * 2
 
 
 def test_celery_follows_a_retry_and_a_replay(app, raftd, tube):
