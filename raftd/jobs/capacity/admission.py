@@ -117,14 +117,14 @@ def admit_value(queue: Queue, session: AnySession, cost: Cost) -> Rejection | No
         return admit(queue, find_payer(queue, session), cost, is_started=False)
     rejection = admit(queue, None, cost, is_started=True)
     if rejection is None:
-        charge_debt(queue, session, cost.jobs, cost.body_bytes + cost.other_bytes)
+        charge_debt(queue, session, cost.body_bytes + cost.other_bytes)
     return rejection
 
 
-def charge_debt(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> None:
+def charge_debt(queue: Queue, session: AnySession, size_bytes: int) -> None:
     """Charge a result to a quota even if that is used up, which delays the user's next puts."""
     if size_bytes and (payer := find_payer(queue, session)) is not None:
-        quotas.charge(payer, jobs, size_bytes, queue.now_ms)
+        quotas.charge(payer, 0, size_bytes, queue.now_ms)
 
 
 def _check_space(queue: Queue, cost: Cost, is_started: bool, is_trial: bool) -> Rejection | None:

@@ -55,7 +55,7 @@ def delete(
             parent = parents_and_replacements.find_result_reader(queue, job)
             records.retain_result(queue, job, result, owner, parent)
             if queue.level >= BUDGETS_LEVEL:
-                admission.charge_debt(queue, session, 0, len(result))
+                admission.charge_debt(queue, session, len(result))
             is_retained = is_current and result != b""
         if reports and is_current and id in reports:
             queue.observer.attempt_reported(job.tube.name, id, reports[id], is_delete=True)
