@@ -1,9 +1,10 @@
 """Sphinx configuration. The source directory is the root of the repository.
 
-The README is the first page, and its table of pages defines the navigation. The Markdown files
-therefore need no Sphinx directives, and remain readable on a git host.
+The README is the first page, and the table in `docs/index.md` defines the navigation. The Markdown
+files therefore need no Sphinx directives, and remain readable on a git host.
 """
 
+import posixpath
 import re
 import shutil
 from pathlib import Path
@@ -25,7 +26,7 @@ html_theme = "furo"
 html_show_copyright = False
 html_copy_source = False
 
-#: A row of the README's table: the group, if the row starts one, and the page.
+#: A row of the index's table: the group, if the row starts one, and the page.
 _ROW = re.compile(r"^\| (?:\*\*(.+?)\*\* )?\| \[.+?\]\((.+?)\.md\)", re.MULTILINE)
 
 
@@ -33,11 +34,11 @@ def add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
     """Append a hidden table of contents for each group of pages to the README."""
     if name != root_doc:
         return
-    groups: list[str] = []
-    for group, page in _ROW.findall(source[0]):
+    groups = [":hidden:\n\ndocs/index\n"]
+    for group, page in _ROW.findall(Path(app.srcdir, "docs/index.md").read_text()):
         if group:
             groups.append(f":hidden:\n:caption: {group}\n\n")
-        groups[-1] += f"{page}\n"
+        groups[-1] += f"{posixpath.normpath(f'docs/{page}')}\n"
     source[0] += "".join(f"\n```{{toctree}}\n{group}```\n" for group in groups)
 
 

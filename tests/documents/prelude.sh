@@ -26,8 +26,10 @@ is_ready() { curl --fail "http://$1/readyz"; }
 has_progress() { curl --fail "http://localhost:11303/v1/jobs/$1" | grep rows; }
 
 # Save the code blocks of a page that start with a comment with their file name.
-save_files() {
-  raftd docs "$1" | awk '
+save_files() { raftd docs "$1" | save_blocks; }
+
+save_blocks() {
+  awk '
     /^```/ { name = "" }
     /^# [a-z_]+\.(py|yaml)$/ { name = $2 }
     name { print >name }'

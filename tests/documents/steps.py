@@ -27,8 +27,12 @@ STEPS: dict[str, dict[str, Step]] = {
         "pip install . && raftd serve": Step(
             replace={"pip install . && ": ""}, until="is_ready localhost:11303"
         ),
+        "raftd work": Step(
+            before="save_blocks <README.md", until="grep --quiet 'job 1 in tube mail' $OUTPUT"
+        ),
         "pip install": _INSTALL,
     },
+    "docs/index.md": {"pip install": _INSTALL},
     "CONTRIBUTING.md": {
         "python3 -m venv": _INSTALL,
         "pip install": _INSTALL,

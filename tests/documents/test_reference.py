@@ -1,4 +1,4 @@
-"""The reference pages agree with the code, and the README lists every page."""
+"""The reference pages agree with the code, and the index lists every page."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ def test_metrics_page_lists_each_metric_of_the_alerts_and_documents():
     assert {re.sub("_(bucket|sum|count)$", "", name) for name in used} <= listed
 
 
-def test_readme_lists_each_page_once():
-    listed = re.findall(r"\| \[[\w-]+\]\((docs/.*?)\)", (ROOT / "README.md").read_text())
-    assert sorted(listed) == sorted(str(p.relative_to(ROOT)) for p in ROOT.glob("docs/**/*.md"))
+def test_index_lists_each_page_once():
+    docs = ROOT / "docs"
+    listed = re.findall(r"\| \[[\w-]+\]\((\w.*?)\)", (docs / "index.md").read_text())
+    pages = [str(page.relative_to(docs)) for page in docs.rglob("*.md")]
+    assert sorted([*listed, "index.md"]) == sorted(pages)
