@@ -293,4 +293,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "More than 20 jobs were declared dead in 15 minutes"
-          description: "Fix the cause, then replay the jobs (see `raftd docs queues retries`)."
+          description: "Fix the cause, then replay the jobs (see `raftd docs queues replay`)."

@@ -1,4 +1,4 @@
-"""Each row of the table "Effects on a group" in docs/workflows.md."""
+"""Each row of the table "Effects on a group" in docs/reference/workflow-behavior.md."""
 
 from __future__ import annotations
 

@@ -27,7 +27,8 @@ from tests.processes.membership.cluster_dns import DOMAIN, ClusterDns
 from tests.processes.secure import SecureCluster
 
 HERE = Path(__file__).parent
-GUIDE = (ROOT / "docs/languages.md").read_text()
+PAGES = ("docs/languages.md", "docs/reference/language-examples.md")
+GUIDE = "\n".join((ROOT / page).read_text() for page in PAGES)
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin"
 HOSTS = {1: "a", 2: "b", 3: "c"}
 _OWN_MOUNTS = ["unshare", "--map-root-user", "--mount"]

@@ -249,6 +249,17 @@ ERRORS = {
 }
 
 
+def test_node_worker_runs_the_handler_of_the_guide(site):
+    require("node")
+    source = find_block("// worker.mjs").replace("shop.orders", "shop.guide")
+    handler = find_block("JSON.parse(job.body);")
+    site.save("guide.mjs", re.sub(r"(?ms)^async function handle.*?^}\n", handler, source))
+    site.queue.set_policy("shop.guide", {"retain_s": 600})
+    id = site.queue.put("shop.guide", json={"order": 18})
+    with site.start("exec node guide.mjs", RAFTD_HTTP=f"https://{site.find_address(1, 'http')}"):
+        assert site.queue.wait(id, WAIT_S).text == "shipped order 18"
+
+
 def test_node_worker_survives_any_outcome_of_its_handler(site):
     require("node")
     source = find_block("// worker.mjs").replace("shop.orders", "shop.outcomes")
@@ -298,7 +309,8 @@ def test_webhook_receives_each_job_until_it_succeeds(site):
         server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Hook))
         threading.Thread(target=server.serve_forever, args=(0.05,)).start()
         stack.callback(server.shutdown)
-        for command, has_key in zip(find_commands("raftd work"), (False, True), strict=True):
+        commands = find_commands("raftd work --tube shop.hooks")
+        for command, has_key in zip(commands, (False, True), strict=True):
             received.clear()
             id = site.queue.put("shop.hooks", '{"order": 18}')
             local = command.replace(

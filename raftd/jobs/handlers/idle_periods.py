@@ -1,4 +1,6 @@
-"""Idle periods, which begin again after an outage or a restore (docs/queues.md: Temporary tubes).
+"""Idle periods, which begin again after an outage or a restore.
+
+For their effect on tubes, see docs/reference/job-behavior.md: Temporary tubes.
 
 An unused tube and an open parent are removed unless a client acts within a period. A working leader
 appends an entry when a timer is due, so a timer that fires late shows that clients could not act.

@@ -1,4 +1,4 @@
-"""Replaying dead letters and buried jobs, and clearing tubes (docs/queues.md).
+"""Replaying dead letters and buried jobs, and clearing tubes (docs/reference/job-behavior.md).
 
 Both run in bounded steps. Each step processes jobs in id order, starting after the last job of the
 previous step. Processed jobs are no longer selected, so repeating a step has no further effect.

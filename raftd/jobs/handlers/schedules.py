@@ -1,4 +1,4 @@
-"""Schedule occurrences and schedule operations (docs/schedules.md).
+"""Schedule occurrences and schedule operations (docs/reference/job-behavior.md).
 
 Log time is not wall time, so the leader evaluates schedules against its own clock and proposes a
 `Tick` for each due occurrence. The state machine accepts a tick only for the next occurrence it has

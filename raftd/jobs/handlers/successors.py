@@ -1,4 +1,4 @@
-"""Delete a reserved job and put its successors atomically (docs/workflows.md)."""
+"""Delete a reserved job and put its successors atomically (docs/reference/workflow-behavior.md)."""
 
 from __future__ import annotations
 

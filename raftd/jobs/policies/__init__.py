@@ -1,4 +1,4 @@
-"""The enforcement of tube policies (docs/queues.md).
+"""The enforcement of tube policies (docs/reference/job-behavior.md).
 
 A policy is consulted when a job is put, reserved, failed or finished, and when a timer fires, so a
 change also affects existing jobs. The exception is a job's time to live, which is fixed when the

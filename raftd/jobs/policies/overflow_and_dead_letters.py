@@ -1,4 +1,4 @@
-"""The size limits of a tube, its overflow, and its dead letters (docs/queues.md).
+"""The size limits of a tube, its overflow, and its dead letters (docs/reference/job-behavior.md).
 
 Each can cause the other: a full tube can dead-letter its oldest jobs, and a dead letter can make a
 full dead letter tube drop its oldest jobs.

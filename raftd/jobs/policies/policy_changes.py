@@ -1,4 +1,4 @@
-"""Changes of tube policies (docs/queues.md: Managing policies)."""
+"""Changes of tube policies (docs/reference/job-behavior.md: Managing policies)."""
 
 from __future__ import annotations
 

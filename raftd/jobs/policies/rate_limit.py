@@ -1,4 +1,4 @@
-"""The rate limit of a tube (docs/queues.md)."""
+"""The rate limit of a tube (docs/reference/job-behavior.md)."""
 
 from __future__ import annotations
 

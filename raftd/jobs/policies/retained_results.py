@@ -1,4 +1,4 @@
-"""Results of finished jobs in tubes whose policy retains them (docs/jobs.md).
+"""Results of finished jobs in tubes whose policy retains them (docs/reference/job-behavior.md).
 
 A result expires at the time that the policy sets, unless it is evicted earlier
 (`capacity/kept_data_eviction.py`). The results of a parent's children are a set

@@ -1,4 +1,4 @@
-"""Leases, which track how long a tube has been unused (docs/queues.md: Temporary tubes).
+"""Leases, which track how long a tube has been unused (docs/reference/job-behavior.md).
 
 Renewing a lease only records the time, because one command can renew a thousand leases. The timer
 is rescheduled when it fires (`tube_operations.lease_timed_out`).

@@ -32,7 +32,7 @@ _BODY = bytes(200)
 #: A result that is kept in memory if it is retained, and on disk if it is a value.
 _LARGE_RESULT = bytes(8_000)
 _FROM_TASK: dict[str, Any] = {"is_follow_up": True, "may_overfill": True}
-#: The number of jobs that a small tube accepts beyond its limit (docs/queues.md: Limits).
+#: The number of jobs that a small tube accepts beyond its limit (docs/reference/job-behavior.md).
 _TUBE_ALLOWANCE = 1_000
 _STORE, _CHORD = "results;drain", "chord-unlock-drain"
 
