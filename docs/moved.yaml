@@ -1,6 +1,20 @@
 # The former sections of each page, and the page or section that has their content now. `raftd docs`
 # accepts these names, because messages, alerts and links of released versions contain them.
 client:
+  asyncio: client#use-asyncio
+  choice-of-a-node: client-behavior#choice-of-a-node
+  connect: client-behavior#connect
+  errors: client-behavior#errors
+  failover: client-behavior#failover
+  former-names: client-behavior#former-names
+  groups-parents-and-successors: client-behavior#groups-parents-and-successors
+  in-a-web-application: client#put-from-a-web-application
+  jobs: client-behavior#jobs
+  macos-and-windows: client-behavior#macos-and-windows
+  methods: client-behavior#methods
+  tracing: client-behavior#tracing
+  twisted: client-behavior#twisted
+  wait-search-and-cancel: client-behavior#wait-search-and-cancel
   workers: workers
 
 frameworks:
@@ -9,6 +23,35 @@ frameworks:
   dramatiq: dramatiq#dramatiq
   moving-from-redis: celery#moving-from-redis
   taskiq: taskiq#taskiq
+
+http:
+  bodies-and-headers: http-behavior#bodies-and-headers
+  events: http-behavior#events
+  expiration-and-copies: http-behavior#expiration-and-copies
+  finding-and-changing-jobs: http-behavior#finding-and-changing-jobs
+  groups-parents-and-steps: http-behavior#groups-parents-and-steps
+  names-in-paths: http-behavior#names-in-paths
+  put-reserve-delete: http#put-a-job
+  topics-and-messages: http-behavior#topics-and-messages
+  waiting-for-a-result: http-behavior#waiting-for-a-result
+
+jobs:
+  cancelling: job-behavior#cancelling
+  effects-of-cancelling: job-behavior#cancelling
+  headers: job-behavior#headers
+  limits-of-waits-and-results: job-behavior#waiting-and-results
+  progress: job-behavior#progress
+  putting-into-several-tubes: job-behavior#putting-into-several-tubes
+  search: job-behavior#search
+  time-limits: job-behavior#time-limits
+  unique-and-delayed-jobs: job-behavior#unique-and-delayed-jobs
+  waiting-and-results: job-behavior#waiting-and-results
+
+languages:
+  laravel: language-examples#laravel
+  pheanstalk: language-examples#pheanstalk
+  symfony-messenger: language-examples#symfony-messenger
+  typescript-types: language-examples#typescript-types
 
 operations:
   add-replace-and-remove-nodes: members#add-replace-and-remove-nodes
@@ -30,16 +73,29 @@ performance:
   scaling: performance#cpu-time
 
 queues:
-  cancelling: jobs#cancelling
-  headers: jobs#headers
+  cancelling: job-behavior#cancelling
+  failures: job-behavior#failures
+  headers: job-behavior#headers
   jobs-policies-and-schedules: queues
-  progress: jobs#progress
-  putting-into-several-tubes: jobs#putting-into-several-tubes
+  limits: job-behavior#limits
+  managing-policies: job-behavior#managing-policies
+  pausing: job-behavior#pausing
+  policy-fields: job-behavior#policy-fields
+  progress: job-behavior#progress
+  putting-into-several-tubes: job-behavior#putting-into-several-tubes
+  retries-and-dead-letters: job-behavior#retries-and-dead-letters
   schedules: schedules#schedules
-  search: jobs#search
-  time-limits: jobs#time-limits
-  unique-and-delayed-jobs: jobs#unique-and-delayed-jobs
-  waiting-and-results: jobs#waiting-and-results
+  search: job-behavior#search
+  temporary-tubes: job-behavior#temporary-tubes
+  terms-in-other-systems: job-behavior#terms-in-other-systems
+  time-limits: job-behavior#time-limits
+  time-to-live: job-behavior#time-to-live
+  unique-and-delayed-jobs: job-behavior#unique-and-delayed-jobs
+  waiting-and-results: job-behavior#waiting-and-results
+
+schedules:
+  rules: job-behavior#schedules
+  set-a-schedule-again: job-behavior#setting-a-schedule-again
 
 security:
   audit-log: users#audit-log
@@ -48,5 +104,24 @@ security:
   regain-access: users#regain-access
   users-and-permissions: users#users-and-permissions
 
+workers:
+  bursts: worker-behavior#bursts
+  commands: worker-behavior#commands
+  outcomes: worker-behavior#outcomes
+  prefetching: worker-behavior#prefetching
+  processes: worker-behavior#processes
+  rights-outages-and-limits: worker-behavior#rights-outages-and-limits
+  testing: workers#test-a-handler
+  time-limits-and-cancellation: worker-behavior#time-limits-and-cancellation
+
 workflows:
+  atomic-steps: workflows#chain-jobs-into-a-pipeline
+  effects-on-a-group: workflow-behavior#effects-on-a-group
+  groups: workflows#share-a-tube-between-customers
+  limits-and-rights: workflow-behavior#limits-and-rights
+  ordered-groups: workflows#run-jobs-in-order
+  parent-jobs: workflows#run-a-job-after-other-jobs
+  replacing-a-job: workflows#merge-many-changes-into-one-job
+  rules-for-parent-jobs: workflow-behavior#rules-for-parent-jobs
+  rules-for-replacing-a-job: workflow-behavior#rules-for-replacing-a-job
   scaling-workers-with-keda: autoscaling#scaling-workers-with-keda

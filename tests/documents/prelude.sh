@@ -44,6 +44,24 @@ start_node() {
   retry is_ready localhost:11303
 }
 
+# Start a node, and save the files of a guide. Its programs print at once, as in a terminal.
+start_guide() {
+  export PYTHONUNBUFFERED=1
+  serve
+  save_files "$1"
+  retry is_ready localhost:11303
+}
+
+# Stop the command of a step with `until`, and keep only the output that it has printed so far.
+stop_worker() {
+  mv $OUTPUT ~/stopped.log
+  cp ~/stopped.log $OUTPUT
+  kill $PID
+  wait $PID
+}
+
+has_skipped() { curl --fail "http://localhost:11303/v1/schedules/$1" | grep '"skipped":[1-9]'; }
+
 # Write cluster.yaml for three hosts.
 configure() {
   local node=0 host

@@ -71,6 +71,10 @@ STEPS: dict[str, dict[str, Step]] = {
         "python celery_example.py": Step(skip="tests/frameworks/test_celery.py runs it"),
         "raftd tube set": _NODE,
     },
+    "docs/client.md": {
+        "python signup.py": Step(before="start_guide client"),
+        "python receipt.py  #": Step(before="stop_all"),
+    },
     "docs/console.md": {"printf": _NODE},
     "docs/dashboard.md": {
         "raftd tls client": Step(before="configure a b c; raftd tls init --config cluster.yaml"),
@@ -111,15 +115,9 @@ STEPS: dict[str, dict[str, Step]] = {
         "raftd user add": _OPERATOR,
         "RAFTD_FRAMEWORKS": _TESTS,
     },
-    "docs/http.md": {
-        "curl http://127.0.0.1:11303/v1/tubes/emails/jobs": _NODE,
-        "curl -N": Step(
-            until="grep role $OUTPUT",
-            after="raftd put emails again; retry grep '\"put\"' $OUTPUT; kill $PID",
-        ),
-    },
-    "docs/jobs.md": {"raftd put reports": Step(before="start_node; echo report >body")},
-    "docs/languages.md": dict.fromkeys(("raftd", "RAFTD_HTTP", "curl", "npx"), _LANGUAGES),
+    "docs/http.md": {"API=": _NODE},
+    "docs/jobs.md": {"raftd put reports 2024": Step(before="start_guide jobs")},
+    "docs/languages.md": {"raftd tube set": _NODE, "raftd work --tube shop.hooks": _LANGUAGES},
     "docs/members.md": {
         "raftd serve --join": Step(
             before="start_insecure_cluster", until="grep 'voters 1, 2, 3, 4$' $OUTPUT"
@@ -147,8 +145,24 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
     },
     "docs/performance.md": {"raftd bench": _BENCHMARK},
-    "docs/queues.md": {"raftd tube set": _NODE},
-    "docs/schedules.md": {"raftd schedule add report": _NODE},
+    "docs/queues.md": {
+        "raftd tube set sms max_attempts": Step(before="start_guide queues"),
+        "raftd work": Step(until="grep -E 'done,|dead after' $OUTPUT", after="stop_worker"),
+    },
+    "docs/reference/http-behavior.md": {
+        "curl http://127.0.0.1:11303/v1/tubes/emails/jobs": _NODE,
+        "curl -N": Step(
+            until="grep role $OUTPUT",
+            after="raftd put emails again; retry grep '\"put\"' $OUTPUT; kill $PID",
+        ),
+    },
+    "docs/reference/language-examples.md": dict.fromkeys(
+        ("raftd", "RAFTD_HTTP", "curl", "npx"), _LANGUAGES
+    ),
+    "docs/schedules.md": {
+        "raftd schedule add report": Step(before="start_guide schedules"),
+        "raftd schedule show": Step(before="retry has_skipped sync"),
+    },
     "docs/security.md": {
         "raftd tls init --config cluster.yaml": Step(
             before="configure a b c",
@@ -185,14 +199,18 @@ STEPS: dict[str, dict[str, Step]] = {
         **dict.fromkeys(("raftd backup rescue", "mv data/1", "raftd restore rescue"), _REGAIN),
     },
     "docs/workers.md": {
-        "raftd work": Step(
-            before="""start_node; raftd put mail '{"to": "nobody"}'; save_files workers""",
-            until="grep 'no such address' $OUTPUT",
+        """raftd put mail '{"to": "ada""": Step(before="start_guide workers"),
+        "raftd work": Step(until="grep -E 'done,|buried,|dead after' $OUTPUT", after="stop_worker"),
+        "raftd work exports=reports:export --threads": Step(
+            until="awk '/done,/ { n++ } END { exit n < 2 }' $OUTPUT", after="stop_worker"
+        ),
+        "raftd work exports=reports:export --grace": Step(
+            until="grep exporting $OUTPUT", after="kill $PID; wait $PID"
         ),
         # A checkout that is not installed has no entry point for the plugin.
-        "pytest": Step(before="export PYTEST_PLUGINS=raftd.testing"),
+        "pytest": Step(
+            before="export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"
+        ),
     },
-    "docs/workflows.md": {
-        "raftd put imports a1": Step(before="start_node; save_files workflows"),
-    },
+    "docs/workflows.md": {"python album.py": Step(before="start_guide workflows")},
 }
