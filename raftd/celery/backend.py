@@ -1,4 +1,4 @@
-"""A Celery result backend (docs/frameworks.md: Results)."""
+"""A Celery result backend (docs/reference/framework-behavior.md: Results)."""
 
 from __future__ import annotations
 

@@ -124,7 +124,7 @@ def test_bad_job_does_not_stop_the_others(runs, cell):
 
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_each_difference_from_redis_is_in_the_manual(ending):
-    manual = (ROOT / "docs/celery.md").read_text()
+    manual = (ROOT / "docs/reference/framework-behavior.md").read_text()
     rows = re.findall(r"(?m)^\| (.*) \| (.*) \| (.*) \|$", manual.partition("| Redis | raftd |")[2])
     for pool in POOLS:
         fates = FATES[f"redis-{pool}", ending], FATES[f"celery-{pool}", ending]

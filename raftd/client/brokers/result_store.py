@@ -1,4 +1,4 @@
-"""The store for the results of tasks (docs/frameworks.md: Results).
+"""The store for the results of tasks (docs/reference/framework-behavior.md: Results).
 
 A value is a job that never becomes ready. Its key is the job's unique key, and it expires with the
 job's time to live. A reader waits for a value, or for its next change, at its node, which needs no
