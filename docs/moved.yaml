@@ -1,5 +1,10 @@
 # The former sections of each page, and the page or section that has their content now. `raftd docs`
 # accepts these names, because messages, alerts and links of released versions contain them.
+celery:
+  comparison-with-redis-and-rabbitmq: performance#celery-compared-with-redis-and-rabbitmq
+  differences-from-other-brokers: framework-behavior#differences-from-other-brokers
+  options-and-limits: framework-behavior#celery
+
 client:
   asyncio: client#use-asyncio
   choice-of-a-node: client-behavior#choice-of-a-node
@@ -17,12 +22,21 @@ client:
   wait-search-and-cancel: client-behavior#wait-search-and-cancel
   workers: workers
 
+django:
+  options-of-a-task: framework-behavior#django-task-options
+
 frameworks:
   celery: celery#celery
-  comparison-with-redis-and-rabbitmq: celery#comparison-with-redis-and-rabbitmq
+  comparison-with-redis-and-rabbitmq: performance#celery-compared-with-redis-and-rabbitmq
   dramatiq: dramatiq#dramatiq
+  failures: framework-behavior#failures
+  job-size: framework-behavior#job-size
+  messages-sent-by-tasks: framework-behavior#messages-sent-by-tasks
+  monitoring: framework-behavior#monitoring
   moving-from-redis: celery#moving-from-redis
+  results: framework-behavior#results
   taskiq: taskiq#taskiq
+  time-limits-cancelling-and-order: framework-behavior#time-limits-cancelling-and-order
 
 http:
   bodies-and-headers: http-behavior#bodies-and-headers
@@ -113,6 +127,9 @@ workers:
   rights-outages-and-limits: worker-behavior#rights-outages-and-limits
   testing: workers#test-a-handler
   time-limits-and-cancellation: worker-behavior#time-limits-and-cancellation
+
+tutorial:
+  test-it: tutorial#put-jobs-from-python-and-test-it
 
 workflows:
   atomic-steps: workflows#chain-jobs-into-a-pipeline

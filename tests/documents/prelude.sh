@@ -62,6 +62,26 @@ stop_worker() {
 
 has_skipped() { curl --fail "http://localhost:11303/v1/schedules/$1" | grep '"skipped":[1-9]'; }
 
+has_buried_job() { raftd jobs "$1" --state buried | grep -w buried; }
+
+is_empty() { curl --fail "http://localhost:11303/v1/tubes/$1/jobs" | grep -F '"jobs":[]'; }
+
+# Create a project with two databases and the files of the Django guide.
+start_django_project() {
+  django-admin startproject shop .
+  save_files django
+  echo 'DATABASES["other"] = DATABASES["default"] | {"NAME": "other.sqlite3"}' >>settings.py
+  if [[ $(django-admin version) == 5.* ]]; then
+    echo 'INSTALLED_APPS += ["django_tasks"]' >>settings.py
+    sed -i 's/django\.tasks/django_tasks/' tasks.py
+  fi
+  cat settings.py >>shop/settings.py
+  python manage.py migrate auth
+  # pytest-django would do this.
+  export DJANGO_SETTINGS_MODULE=shop.settings
+  echo 'import django; django.setup()' >conftest.py
+}
+
 # Write cluster.yaml for three hosts.
 configure() {
   local node=0 host

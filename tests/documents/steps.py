@@ -68,8 +68,13 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/celery.md": {
         "pip install": _INSTALL,
+        "celery": Step(before="start_node; save_files celery", until="grep celery@a $OUTPUT"),
+        """python -c 'from shop import count_words; count_words""": Step(
+            replace={".get()'": ".get()' || true"}
+        ),
+        "raftd jobs": Step(before="retry has_buried_job celery"),
+        "raftd kick": Step(after="retry is_empty celery"),
         "python celery_example.py": Step(skip="tests/frameworks/test_celery.py runs it"),
-        "raftd tube set": _NODE,
     },
     "docs/client.md": {
         "python signup.py": Step(before="start_guide client"),
@@ -107,13 +112,27 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/django.md": {
         "pip install": _INSTALL,
-        "raftd tube set": _NODE,
-        "python manage.py": Step(skip="it needs a project; tests/frameworks runs it with one"),
+        "raftd tube set": Step(before="start_node; start_django_project"),
+        "pytest": Step(
+            before="export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"
+        ),
     },
-    "docs/dramatiq.md": {"pip install": _INSTALL},
+    "docs/dramatiq.md": {
+        "pip install": _INSTALL,
+        "dramatiq": Step(
+            before="start_node; save_files dramatiq", until="grep 'Worker process is ready' $OUTPUT"
+        ),
+        "raftd jobs": Step(before="retry has_buried_job default"),
+        "raftd kick": Step(after="retry is_empty default"),
+    },
     "docs/frameworks.md": {
-        "raftd user add": _OPERATOR,
-        "RAFTD_FRAMEWORKS": _TESTS,
+        "raftd user add": Step(
+            before=_OPERATOR.before, after="grep 'export RAFTD_URL' $OUTPUT >shop.env"
+        ),
+        "python -c": Step(
+            before="unset RAFTD_TOKEN; . ./shop.env; save_files frameworks",
+            replace={"]'": "]' || true"},
+        ),
     },
     "docs/http.md": {"API=": _NODE},
     "docs/jobs.md": {"raftd put reports 2024": Step(before="start_guide jobs")},
@@ -170,10 +189,20 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "curl": Step(before="raftd tls client me --config cluster.yaml"),
     },
-    "docs/taskiq.md": {"pip install": _INSTALL},
+    "docs/taskiq.md": {
+        "pip install": _INSTALL,
+        "taskiq": Step(
+            before="start_node; save_files taskiq",
+            until="grep 'Listening started' $OUTPUT",
+            after="WORKER_LOG=$OUTPUT",
+        ),
+        # One attempt of the first task, and three of the second.
+        "python send.py b": Step(after="test $(grep -c 'Executing task' $WORKER_LOG) = 4"),
+    },
     "docs/testing.md": {
         "raftd sim --seed 42 --minimise": _FAILURE,
         "raftd sim --plan": _FAILURE,
+        "RAFTD_FRAMEWORKS": _TESTS,
         "python -m tests.shop": Step(skip="it takes minutes, and mounts file systems"),
     },
     "docs/troubleshooting.md": {
@@ -182,10 +211,14 @@ STEPS: dict[str, dict[str, Step]] = {
     "docs/tutorial.md": {
         # The plugins of raftd's own test suite would only slow pytest down.
         "pytest": Step(
-            before="""mkdir ~/shop; cd ~/shop; save_files tutorial
-                export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"""
+            before="export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"
         ),
-        "raftd serve 2>": Step(after="retry is_ready localhost:11303"),
+        "raftd serve 2>": Step(
+            before="mkdir ~/shop; cd ~/shop; save_files tutorial",
+            after="retry is_ready localhost:11303",
+        ),
+        """raftd put receipts '{"to": "bob""": Step(replace={"--wait": "--wait || (($? == 3))"}),
+        "raftd wait 3": Step(replace={"wait 3": "wait 3 || (($? == 4))"}),
         "raftd peek": Step(before="retry has_progress 3"),
         "export RAFTD_URL": Step(
             after="for n in 1 2 3; do retry is_ready localhost:113${n}4; done"
