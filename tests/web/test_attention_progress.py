@@ -223,6 +223,21 @@ def test_retry_without_an_error_is_no_failure():
     assert scene.history.errors.find("t", scene.machine.now_ms) == []
 
 
+@pytest.mark.parametrize(
+    ("policy", "kinds"),
+    [({"ttl_ms": 600_000}, []), ({"max_jobs": 3, "overflow": "drop_oldest"}, ["full"])],
+)
+def test_discarded_dead_letters_are_not_lost_jobs(policy, kinds):
+    scene = Scene(**policy)
+    scene.run(c.SetPolicies(7, [PolicyChange("source", Policy(dead_letter="t"))]))
+    scene.repeat(
+        lambda: scene.put("source", 1),
+        lambda: scene.perform(o.DeadLetter([(scene.reserve("source"), 0)])),
+    )
+    assert 0 < scene.machine.tubes["t"].jobs <= 10
+    assert [symptom.kind for symptom in scene.examine()] == kinds
+
+
 def test_replayed_job_waits_from_its_replay():
     scene = Scene(max_wait_ms=600_000)
     scene.add()

@@ -153,7 +153,7 @@ class JobObserver(MeasurementListener):
         if kind in _REMOVALS:
             changes.gone += 1
             self._job_ended(job, _REMOVALS[kind], changes)
-            if kind in (JobEventKind.EXPIRED, JobEventKind.DROPPED) and not job.tube.is_temporary:
+            if kind in (JobEventKind.EXPIRED, JobEventKind.DROPPED) and self._is_loss(job):
                 self.losses.add(name, kind is JobEventKind.EXPIRED, now_ms)
         elif kind is JobEventKind.DEAD:
             record = self._machine.policy_record(job)
@@ -206,6 +206,11 @@ class JobObserver(MeasurementListener):
             self.retries[retry.id] = report.attempts, error.encode()[:MAX_FAILED_ATTEMPT_LENGTH]
             if len(self.retries) > MAX_RETRIES:
                 self.retries.popitem(last=False)
+
+    def _is_loss(self, job: Job) -> bool:
+        """Return whether a discarded job was meant to run. A dead letter has already ended."""
+        ending = self._machine.tracking.endings.find(job.id)
+        return not job.tube.is_temporary and (ending is None or ending[1] != "dead")
 
     def _attempt_failed(self, kind: JobEventKind, job: Job, changes: TubeChanges) -> None:
         machine, was_prefetched = self._machine, self._starts.get(job.token, 0) < 0
