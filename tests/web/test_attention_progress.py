@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -214,6 +215,14 @@ def test_declared_wait_raises_no_alarm(stage, policy, levels):
     scene = Scene(max_wait_ms=DAY_MS, **policy)
     stage(scene)
     assert [symptom.level for symptom in scene.examine()] == levels
+
+
+@pytest.mark.parametrize(("outcome", "level"), [("retried", "warning"), ("failed", "critical")])
+def test_lasting_failures_are_tolerated_only_if_most_jobs_succeed(outcome, level):
+    scene = Scene(max_wait_ms=DAY_MS)
+    fail = partial(scene.complete, o.AttemptReport(outcome, error="E"))
+    scene.repeat(lambda: scene.add(4), fail, fail, fail, scene.complete)
+    assert [(symptom.level, symptom.kind) for symptom in scene.examine()] == [(level, "failures")]
 
 
 def test_retry_without_an_error_is_no_failure():

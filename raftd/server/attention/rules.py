@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import cached_property
 from itertools import chain, islice
 from math import inf, sqrt
@@ -11,6 +12,7 @@ from raftd.jobs.capacity.largest_holders import NEAR_LIMIT_SHARE
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.tube import Tube
+from raftd.node.monitoring.ended_jobs import MAX_ENDED_JOBS
 from raftd.node.monitoring.history import NodeHistory
 from raftd.node.monitoring.overload import Overload
 from raftd.schema.figures import Figures
@@ -148,10 +150,17 @@ class TubeExamination:
         change = f", up from {format_share(usual or 0)}" if has_risen else ""
         text = f"{format_share(share)} of the attempts fail ({failed:,} of {attempts:,}){change}."
         is_critical = share >= (HIGH_SHARE / 2 if has_risen else 1 / 2)
-        if self._progress.is_within_declared_wait and not has_risen and self._recent.completed:
-            is_critical = False
+        if is_critical and not has_risen and self._progress.is_within_declared_wait:
+            is_critical = not self._most_jobs_succeed()
         level: Level = "critical" if is_critical else "warning"
         return Symptom("failures", level, text, self._describe_error(), failed)
+
+    def _most_jobs_succeed(self) -> bool:
+        """Return whether jobs complete, and at most half of the latest have failed permanently."""
+        latest = self._history.ended(self._tube.name)[:MAX_ENDED_JOBS]
+        outcomes = Counter(job.outcome for job in latest)
+        failed = outcomes["failed"] + outcomes["dead"] + outcomes["buried"]
+        return self._recent.completed > 0 and failed <= outcomes["done"]
 
     def _check_rare_failures(self) -> Symptom | None:
         """Report failures that are too far apart for `_check_failures`, until a job finishes."""
