@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from functools import partial
 from types import SimpleNamespace
 
@@ -128,6 +129,22 @@ def release_forever(scene):
     scene.repeat(lambda: scene.perform(o.Release([(scene.reserve("t"), 0)], delay_ms=30_000)))
 
 
+def retry_a_task_forever(scene, error="E"):
+    """Retry as a framework does, with a new job for each attempt, while other tasks complete."""
+    job = o.NewJob(5, 60_000, DAY_MS, b"x")
+    scene.perform(o.Put("t", [job]))
+    attempts = itertools.count(1)
+
+    def retry():
+        id = scene.reserve("t")
+        scene.perform(o.Put("t", [job]))
+        successor = scene.machine.last_id
+        report = o.AttemptReport("retried", attempts=next(attempts), error=error, retry=successor)
+        scene.perform(o.Delete([(id, 0)], reports={id: report}))
+
+    scene.repeat(retry, lambda: scene.add(9), *[scene.complete] * 9)
+
+
 def fail_rarely(scene):
     scene.repeat(scene.add, lambda: scene.complete(o.AttemptReport("failed", error="E")), every=4)
 
@@ -169,6 +186,7 @@ INCIDENTS = [
     (expire_without_a_policy, {}, "critical lost", "30 jobs expired"),
     (serve_half, {"ttl_ms": 25_000}, "warning lost", "29 jobs expired"),
     (release_forever, {}, "warning stuck", "after 30 attempts"),
+    (retry_a_task_forever, {}, "warning stuck", "after 30 attempts in 30 min. Last error: E"),
     (fail_rarely, {}, "warning failures", "7 of 8 attempts failed"),
     (back_off, {"backoff_ms": (1, 1, DAY_MS)}, "warning stuck", "Last error: E"),
 ]
@@ -245,6 +263,12 @@ def test_discarded_dead_letters_are_not_lost_jobs(policy, kinds):
     )
     assert 0 < scene.machine.tubes["t"].jobs <= 10
     assert [symptom.kind for symptom in scene.examine()] == kinds
+
+
+def test_task_that_polls_is_not_stuck_while_others_finish():
+    scene = Scene()
+    retry_a_task_forever(scene, error="")
+    assert scene.examine() == []
 
 
 def test_replayed_job_waits_from_its_replay():

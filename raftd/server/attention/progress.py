@@ -217,19 +217,20 @@ class TubeProgress:
         running = [self._running] if self._running is not None else []
         for job in (*running, *self._ready, *self._sample_delayed(0)):
             # A framework puts a new job for each retry, so the age of its task is an estimate.
-            retries, _ = self._history.retries.get(job.id, (0, b""))
+            retries, retry_error = self._history.retries.get(job.id, (0, b""))
             age_s = self._since_s(job.created_ms - retries * job.activity.delay_ms)
-            postponed = job.activity.releases + retries
-            attempts = self._machine.attempts(job) + (postponed if is_idle else 0)
+            attempts = self._machine.attempts(job)
+            attempts += retries if is_idle or retry_error else 0
+            attempts += job.activity.releases if is_idle else 0
             if attempts >= MIN_STUCK_ATTEMPTS and age_s >= self._max_wait_s:
                 text = (
                     f"Job {job.id} has not finished after {attempts:,} attempts in "
                     f"{format_seconds(age_s)}."
                 )
-                error = shorten(self._machine.clients.errors.get(job.id) or "")
-                return Symptom(
-                    "stuck", "warning", text, error and f"Last error: {error}", 1, job.id
-                )
+                error = self._machine.clients.errors.get(job.id)
+                error = error or retry_error.decode(errors="ignore")
+                detail = f"Last error: {shorten(error)}" if error else ""
+                return Symptom("stuck", "warning", text, detail, 1, job.id)
         return None
 
     def _check_parents(self) -> Symptom | None:
