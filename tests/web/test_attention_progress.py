@@ -129,6 +129,14 @@ def release_forever(scene):
     scene.repeat(lambda: scene.perform(o.Release([(scene.reserve("t"), 0)], delay_ms=30_000)))
 
 
+def snooze_every_job(scene):
+    def snooze():
+        while scene.machine.tubes["t"].unblocked:
+            scene.perform(o.Release([(scene.reserve("t"), 0)], delay_ms=30_000))
+
+    scene.repeat(scene.add, snooze, minutes=10)
+
+
 def retry_a_task_forever(scene, error="E"):
     """Retry as a framework does, with a new job for each attempt, while other tasks complete."""
     job = o.NewJob(5, 60_000, DAY_MS, b"x")
@@ -186,6 +194,7 @@ INCIDENTS = [
     (expire_without_a_policy, {}, "critical lost", "30 jobs expired"),
     (serve_half, {"ttl_ms": 25_000}, "warning lost", "29 jobs expired"),
     (release_forever, {}, "warning stuck", "after 30 attempts"),
+    (snooze_every_job, {}, "warning stuck", "No job has finished for 9 min: 10 unfinished."),
     (retry_a_task_forever, {}, "warning stuck", "after 30 attempts in 30 min. Last error: E"),
     (fail_rarely, {}, "warning failures", "7 of 8 attempts failed"),
     (back_off, {"backoff_ms": (1, 1, DAY_MS)}, "warning stuck", "Last error: E"),

@@ -213,7 +213,8 @@ class TubeProgress:
 
     def _check_attempts(self) -> Symptom | None:
         """Find a job that keeps failing, or that keeps being postponed while nothing finishes."""
-        is_idle = self._since_s(self._finished_ms) >= self._max_wait_s
+        idle_s = self._since_s(self._finished_ms)
+        is_idle = idle_s >= self._max_wait_s
         running = [self._running] if self._running is not None else []
         for job in (*running, *self._ready, *self._sample_delayed(0)):
             # A framework puts a new job for each retry, so the age of its task is an estimate.
@@ -230,7 +231,11 @@ class TubeProgress:
                 error = self._machine.clients.errors.get(job.id)
                 error = error or retry_error.decode(errors="ignore")
                 detail = f"Last error: {shorten(error)}" if error else ""
-                return Symptom("stuck", "warning", text, detail, 1, job.id)
+                jobs = self._tube.jobs - len(self._tube.buried) if is_idle else 1
+                if jobs > 1:
+                    idle = format_seconds(min(idle_s, age_s))
+                    text += f" No job has finished for {idle}: {jobs:,} unfinished."
+                return Symptom("stuck", "warning", text, detail, jobs, job.id)
         return None
 
     def _check_parents(self) -> Symptom | None:
