@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.common.passwords import hash_token
 from raftd.lab.sim.cluster import SimCluster
@@ -14,6 +15,7 @@ from raftd.schema import users as g
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Login, Right
 from raftd.server.attention.concerns import MAX_CONCERNS
+from raftd.server.auth.read_permissions import Permissions
 from tests.pauses import collect_like_a_node
 from tests.web.pages import Page, newest, open_page, put, run
 
@@ -66,6 +68,18 @@ def test_members_that_cause_rejections_are_concerns():
     texts = [found["symptoms"][0]["text"] for found in newest(stream)["attention"]["concerns"]]
     assert texts
     assert all(text.startswith("New jobs are rejected: too few nodes have") for text in texts)
+
+
+def test_level_of_a_node_is_that_of_its_worst_symptom():
+    _, page = open_page(1)
+    status = replace(
+        page.node.statuses.get_local_status(),
+        free_bytes=page.node.config.min_free_disk_bytes * 3 // 2,
+        memory_bytes=1 << 30,
+        max_memory_bytes=1 << 30,
+    )
+    (concern,) = page.attention.describe(Permissions(page.node, None), [], {1: status}).concerns
+    assert [symptom.level for symptom in concern.symptoms] == ["critical", "warning"]
 
 
 def test_healthy_cluster_has_no_concerns_even_before_members_reply():

@@ -187,7 +187,7 @@ class Attention:
         free_bytes = limit_bytes - machine.usage.queue_bytes if limit_bytes else None
         running = self._get_running(name)
         found = TubeExamination(machine, history, tube, now_ms, free_bytes, running).find_symptoms()
-        return sorted(found, key=lambda symptom: _LEVELS.index(symptom.level))
+        return _sort_by_level(found)
 
     def _get_running(self, tube: str) -> Job | None:
         token, id = self._running.get(tube, (0, 0))
@@ -274,7 +274,7 @@ class Attention:
                 *check_node(status, kept_bytes, self._node.config.min_free_disk_bytes),
             ]
             if symptoms:
-                yield Concern("node", str(node), symptoms)
+                yield Concern("node", str(node), _sort_by_level(symptoms))
 
     def _find_schedules(self, permissions: Permissions) -> Iterator[Concern]:
         now_s, wall_s, readable = self._clock.seconds(), self._wall_s(), permissions.readable
@@ -290,6 +290,10 @@ class Attention:
             )
             if symptom is not None:
                 yield Concern("schedule", name, [symptom])
+
+
+def _sort_by_level(symptoms: list[Symptom]) -> list[Symptom]:
+    return sorted(symptoms, key=lambda symptom: _LEVELS.index(symptom.level))
 
 
 def _rank(name: str, symptoms: list[Symptom]) -> _Rank:
