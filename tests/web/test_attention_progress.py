@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -127,6 +129,30 @@ def release_forever(scene):
     scene.repeat(lambda: scene.perform(o.Release([(scene.reserve("t"), 0)], delay_ms=30_000)))
 
 
+def snooze_every_job(scene):
+    def snooze():
+        while scene.machine.tubes["t"].unblocked:
+            scene.perform(o.Release([(scene.reserve("t"), 0)], delay_ms=30_000))
+
+    scene.repeat(scene.add, snooze, minutes=10)
+
+
+def retry_a_task_forever(scene, error="E"):
+    """Retry as a framework does, with a new job for each attempt, while other tasks complete."""
+    job = o.NewJob(5, 60_000, DAY_MS, b"x")
+    scene.perform(o.Put("t", [job]))
+    attempts = itertools.count(1)
+
+    def retry():
+        id = scene.reserve("t")
+        scene.perform(o.Put("t", [job]))
+        successor = scene.machine.last_id
+        report = o.AttemptReport("retried", attempts=next(attempts), error=error, retry=successor)
+        scene.perform(o.Delete([(id, 0)], reports={id: report}))
+
+    scene.repeat(retry, lambda: scene.add(9), *[scene.complete] * 9)
+
+
 def fail_rarely(scene):
     scene.repeat(scene.add, lambda: scene.complete(o.AttemptReport("failed", error="E")), every=4)
 
@@ -168,6 +194,8 @@ INCIDENTS = [
     (expire_without_a_policy, {}, "critical lost", "30 jobs expired"),
     (serve_half, {"ttl_ms": 25_000}, "warning lost", "29 jobs expired"),
     (release_forever, {}, "warning stuck", "after 30 attempts"),
+    (snooze_every_job, {}, "warning stuck", "No job has finished for 9 min: 10 unfinished."),
+    (retry_a_task_forever, {}, "warning stuck", "after 30 attempts in 30 min. Last error: E"),
     (fail_rarely, {}, "warning failures", "7 of 8 attempts failed"),
     (back_off, {"backoff_ms": (1, 1, DAY_MS)}, "warning stuck", "Last error: E"),
 ]
@@ -216,11 +244,40 @@ def test_declared_wait_raises_no_alarm(stage, policy, levels):
     assert [symptom.level for symptom in scene.examine()] == levels
 
 
+@pytest.mark.parametrize(("outcome", "level"), [("retried", "warning"), ("failed", "critical")])
+def test_lasting_failures_are_tolerated_only_if_most_jobs_succeed(outcome, level):
+    scene = Scene(max_wait_ms=DAY_MS)
+    fail = partial(scene.complete, o.AttemptReport(outcome, error="E"))
+    scene.repeat(lambda: scene.add(4), fail, fail, fail, scene.complete)
+    assert [(symptom.level, symptom.kind) for symptom in scene.examine()] == [(level, "failures")]
+
+
 def test_retry_without_an_error_is_no_failure():
     scene = Scene()
     scene.repeat(lambda: poll(scene), minutes=3)
     assert (scene.history.recent("t").failed, scene.examine()) == (0, [])
     assert scene.history.errors.find("t", scene.machine.now_ms) == []
+
+
+@pytest.mark.parametrize(
+    ("policy", "kinds"),
+    [({"ttl_ms": 600_000}, []), ({"max_jobs": 3, "overflow": "drop_oldest"}, ["full"])],
+)
+def test_discarded_dead_letters_are_not_lost_jobs(policy, kinds):
+    scene = Scene(**policy)
+    scene.run(c.SetPolicies(7, [PolicyChange("source", Policy(dead_letter="t"))]))
+    scene.repeat(
+        lambda: scene.put("source", 1),
+        lambda: scene.perform(o.DeadLetter([(scene.reserve("source"), 0)])),
+    )
+    assert 0 < scene.machine.tubes["t"].jobs <= 10
+    assert [symptom.kind for symptom in scene.examine()] == kinds
+
+
+def test_task_that_polls_is_not_stuck_while_others_finish():
+    scene = Scene()
+    retry_a_task_forever(scene, error="")
+    assert scene.examine() == []
 
 
 def test_replayed_job_waits_from_its_replay():
