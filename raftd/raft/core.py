@@ -216,15 +216,16 @@ class Raft(RaftState):
                     ReadState(message.context, message.index, message.clock_ms)
                 )
 
-    def propose(self, proposals: Sequence[tuple[EntryKind, bytes]]) -> int:
+    def propose(self, proposals: Sequence[tuple[EntryKind, bytes]], is_own: bool = False) -> int:
         """Append entries as the leader and return the index of the last one.
 
         Raises NotLeader, or Overloaded if too many bytes are uncommitted (R19), the disk is full
-        or leadership is being transferred. In these cases, nothing is appended.
+        or leadership is being transferred. In these cases, nothing is appended. The caller limits
+        the leader's own entries (`is_own`), so uncommitted bytes do not prevent them.
         """
         if self._leader is None:
             raise NotLeader(self.leader)
-        return self._leader.propose(proposals)
+        return self._leader.propose(proposals, is_own)
 
     def read_index(self, context: int) -> None:
         """Start a linearizable read.

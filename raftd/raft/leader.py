@@ -99,13 +99,13 @@ class Leader:
 
     # -- proposals ----------------------------------------------------------------------------
 
-    def propose(self, proposals: Sequence[tuple[EntryKind, bytes]]) -> int:
+    def propose(self, proposals: Sequence[tuple[EntryKind, bytes]], is_own: bool) -> int:
         """Append entries and return the index of the last one. Raises Overloaded (R19)."""
         # R32: new entries would keep the target behind, so it could not win its election.
         if target := self.leadership.transfer_target:
             raise Overloaded(f"leadership is being transferred to node {target}")
         # R19: without a limit, a leader that cannot commit would fill its memory with proposals.
-        if uncommitted := self.uncommitted_bytes:
+        if (uncommitted := self.uncommitted_bytes) and not is_own:
             size = sum(len(data) + ENTRY_OVERHEAD_BYTES for _, data in proposals)
             if uncommitted + size > self._raft.config.limits.uncommitted_bytes:
                 raise Overloaded(f"too many uncommitted proposals: {uncommitted} bytes")

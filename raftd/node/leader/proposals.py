@@ -53,9 +53,13 @@ def can_propose(raft: Raft, machine: StateMachine) -> bool:
 
 
 def try_propose(raft: Raft, payload: bytes) -> bool:
-    """Append an entry to the log. Return False if the leader is overloaded."""
+    """Append an entry of the leader. Return False during a transfer, or if the disk is full.
+
+    The entry does not compete with the batches of clients, which could otherwise delay the entry
+    that rejects them. The caller must therefore have at most one pending entry for each cause.
+    """
     try:
-        raft.propose([(EntryKind.BATCH, payload)])
+        raft.propose([(EntryKind.BATCH, payload)], is_own=True)
     except Overloaded:
         return False
     return True

@@ -100,6 +100,23 @@ def test_inactive_node_counts_as_low_on_disk_space():
     assert cluster.run(3_000, lambda: scarce(cluster) == {False})
 
 
+def test_uncommitted_puts_do_not_delay_the_report_of_low_disk_space():
+    """Otherwise, producers that keep the leader at its limit could fill a majority of the disks."""
+    cluster = started(limits=Limits(uncommitted_bytes=2_000))
+    leader = cluster[cluster.leader]
+    for node in set(cluster.config.voters) - {cluster.leader}:
+        cluster.disks[node].limit_free_space(1 << 20)
+    propose = leader.raft.propose
+
+    def propose_after_a_put(*arguments, **options):
+        if not leader.raft.uncommitted_bytes:
+            propose([(EntryKind.NOOP, bytes(2_000))])
+        return propose(*arguments, **options)
+
+    leader.raft.propose = propose_after_a_put
+    assert cluster.run(3_000, lambda: scarce(cluster) == {True})
+
+
 def test_new_leader_keeps_disk_space_state():
     cluster = started()
     for disk in cluster.disks.values():
