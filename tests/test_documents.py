@@ -71,17 +71,17 @@ def test_references_to_the_installed_manual_are_valid():
         assert read_section(page, section) in pages[page].read_text(), f"{page} {section} has moved"
 
 
-def test_pages_for_users_cite_feature_levels_only_for_upgrades():
+def test_pages_for_users_cite_feature_levels_only_in_the_notes_on_versions():
     internal = ("protocol", "architecture", "decisions", "rules", "testing")
     wrong = []
     for name, path in find_pages().items():
         text = path.read_text()
-        if name not in (*internal, "upgrades"):
+        if name not in (*internal, "versions"):
             wrong += [f"{name}: {found}" for found in re.findall(r"level(?:\]\S+)?\s+\d", text)]
     assert not wrong
 
 
 def test_upgrade_table_lists_each_released_version():
-    text = read_section("upgrades")
+    text = read_section("versions")
     rows = re.findall(r"^\| [\d.]+ \| (\w+) \| (\d+) \|", text, re.MULTILINE)
     assert {int(level): commit for commit, level in rows} == RELEASED

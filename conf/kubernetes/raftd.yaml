@@ -4,7 +4,7 @@ data: /data
 auto_membership: {initial_nodes: 3}
 # 360 MiB, for a container of 2 GiB. If a snapshot exhausts the memory, Kubernetes ends the whole
 # container. It therefore needs room for three copies of a queue at 1.5 times this limit, plus
-# 320 MiB and the budget for unsent replies (`raftd docs sizing memory`).
+# 320 MiB and the budget for unsent replies (`raftd docs limits`).
 max_memory_bytes: 377487360
 tls:
   ca: /tls/ca.pem

@@ -1,6 +1,7 @@
-"""The lines of an exported file: one JSON object for each tube and each job (docs/moving.md).
+"""The lines of an exported file: one JSON object for each tube and each job.
 
-The fields of a job have the same names as in the HTTP API.
+The fields of a job have the same names as in the HTTP API. See
+docs/reference/cluster-behavior.md: The file.
 """
 
 from __future__ import annotations

@@ -220,7 +220,7 @@ class ConnectionLimiter:
             self._log.warn(
                 "closed a connection from {host} to the {listener} listener: unsent replies exceed "
                 "the node's limit, and the client reads too slowly "
-                "(see `raftd docs sizing memory`)",
+                "(see `raftd docs limits unsent`)",
                 host=connection.host or "the Unix socket",
                 listener=connection.listener,
             )

@@ -49,7 +49,10 @@ def find_unknown_words(arguments: list[str]) -> list[str]:
 @pytest.mark.load
 @pytest.mark.parametrize("page", [page for page in TEXTS if list_steps(page, skipped=False)])
 def test_examples_run_in_order(page, tmp_path):
-    if missing := [name for name in ("unshare", "ip", "curl", "openssl") if not shutil.which(name)]:
+    programs = ["unshare", "ip", "curl", "openssl"]
+    if page == "docs/moving.md":
+        programs.append("beanstalkd")
+    if missing := [name for name in programs if not shutil.which(name)]:
         pytest.skip(f"needs {', '.join(missing)}")
     if subprocess.run([*ISOLATED, "true"], capture_output=True).returncode:
         pytest.skip("needs permission to create user and network namespaces")

@@ -1,4 +1,4 @@
-"""Run the commands in docs/users.md, Regain access, on clusters of three nodes."""
+"""Run the commands in docs/reference/access.md, Regain access, on clusters of three nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.paths import ROOT
 
 pytestmark = pytest.mark.load
 
-DOCUMENT = ROOT / "docs/users.md"
+DOCUMENT = ROOT / "docs/reference/access.md"
 BODIES = [f"job {number}" for number in range(20)]
 
 

@@ -1,4 +1,4 @@
-"""Follow the procedures of docs/security.md, and connect after each step.
+"""Follow the procedures of docs/security.md and its reference, and connect after each step.
 
 Each node and client has its own directory, which receives only the files that the guide names.
 `tests/documents` runs the commands that connect clients.
@@ -26,10 +26,12 @@ from tests.paths import ROOT
 
 pytestmark = pytest.mark.load
 
-GUIDE = (ROOT / "docs/security.md").read_text()
-#: A block of commands, a command in a sentence, or an instruction to copy files.
+PAGES = ("docs/security.md", "docs/reference/access.md")
+GUIDE = "".join((ROOT / page).read_text() for page in PAGES)
+#: A block of commands, a command with its output or in a sentence, or an instruction to copy files.
 INSTRUCTION = re.compile(
-    r"```sh\n(?P<block>.*?)```|`(?P<command>raftd [^`]+)`"
+    r"```sh\n(?P<block>.*?)```|```console\s+\$ (?P<shown>[^\n]+)[^$]*?```"
+    r"|`(?P<command>raftd [^`]+)`"
     r"|Copy (?P<files>`.*?)\s+to\s+(?P<target>node N|all nodes|each client|the client)",
     re.DOTALL,
 )
@@ -76,7 +78,8 @@ class Site(LocalCluster):
                 for host in hosts[found["target"]]:
                     self.copy(re.findall(r"`([\w-]+\.\w+)`", found["files"]), host)
             else:
-                for line in (found["block"] or found["command"]).strip().splitlines():
+                commands = found["block"] or found["shown"] or found["command"]
+                for line in commands.strip().splitlines():
                     output = self.run(fill_in(line.strip(), node or client))
         return output
 
