@@ -1,5 +1,9 @@
 # The former sections of each page, and the page or section that has their content now. `raftd docs`
 # accepts these names, because messages, alerts and links of released versions contain them.
+backups:
+  retention-disk-space-and-incomplete-backups: cluster-behavior#backup-files
+  what-a-restore-changes: cluster-behavior#what-a-restore-changes
+
 celery:
   comparison-with-redis-and-rabbitmq: performance#celery-compared-with-redis-and-rabbitmq
   differences-from-other-brokers: framework-behavior#differences-from-other-brokers
@@ -21,6 +25,11 @@ client:
   twisted: client-behavior#twisted
   wait-search-and-cancel: client-behavior#wait-search-and-cancel
   workers: workers
+
+deployment:
+  one-address-with-haproxy: cluster-behavior#one-address-with-haproxy
+  other-ways-to-install: cluster-behavior#installation
+  upgrade-from-the-base-of-version-02: versions#upgrade-from-the-kubernetes-base-of-version-02
 
 django:
   options-of-a-task: framework-behavior#django-task-options
@@ -67,15 +76,26 @@ languages:
   symfony-messenger: language-examples#symfony-messenger
   typescript-types: language-examples#typescript-types
 
+members:
+  change-node-addresses: cluster-behavior#change-node-addresses
+  manual-membership: cluster-behavior#manual-membership
+
+moving:
+  interrupted-imports: cluster-behavior#interrupted-imports
+  special-cases-with-beanstalkd: cluster-behavior#imports-from-beanstalkd
+  the-file: cluster-behavior#the-file
+  what-an-export-keeps: cluster-behavior#what-an-export-keeps
+
 operations:
   add-replace-and-remove-nodes: members#add-replace-and-remove-nodes
   automatic-membership: members#automatic-membership
   backup-and-restore: backups#backup-and-restore
-  change-node-addresses: members#change-node-addresses
+  change-node-addresses: cluster-behavior#change-node-addresses
   commands: commands#commands
   disk: sizing#disk
-  manual-membership: members#manual-membership
+  manual-membership: cluster-behavior#manual-membership
   memory: sizing#memory
+  other-tasks: operations
   recover-from-the-loss-of-a-majority: backups#recover-from-the-loss-of-a-majority
   test-a-backup: backups#test-a-backup
   troubleshooting: troubleshooting#troubleshooting
@@ -112,11 +132,34 @@ schedules:
   set-a-schedule-again: job-behavior#setting-a-schedule-again
 
 security:
-  audit-log: users#audit-log
-  credentials: users#credentials
-  limits: users#limits
-  regain-access: users#regain-access
+  audit-log: access#audit-log
+  browsers: access#browsers
+  certificates-and-listeners: access#certificates
+  credentials: access#credentials
+  data-at-rest: access#data-at-rest
+  limits: access#limits
+  refused-connections-and-requests: access#refused-connections-and-requests
+  regain-access: access#regain-access
+  replace-the-authority: access#replace-the-authority
+  untrusted-input: access#untrusted-input
   users-and-permissions: users#users-and-permissions
+
+sizing:
+  kept-data: limits#kept-data
+
+tutorial:
+  test-it: tutorial#put-jobs-from-python-and-test-it
+
+upgrades:
+  new-features: versions#new-features
+  versions: versions#releases
+
+users:
+  audit-log: access#audit-log
+  credentials: access#credentials
+  limits: access#limits
+  regain-access: access#regain-access
+  rules-for-rights: access#rules-for-rights
 
 workers:
   bursts: worker-behavior#bursts
@@ -127,9 +170,6 @@ workers:
   rights-outages-and-limits: worker-behavior#rights-outages-and-limits
   testing: workers#test-a-handler
   time-limits-and-cancellation: worker-behavior#time-limits-and-cancellation
-
-tutorial:
-  test-it: tutorial#put-jobs-from-python-and-test-it
 
 workflows:
   atomic-steps: workflows#chain-jobs-into-a-pipeline

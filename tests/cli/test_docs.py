@@ -39,7 +39,12 @@ def test_section_is_shown_alone(arguments):
 
 
 def test_section_is_shown_with_its_subsections():
-    assert "### Kept data" in run("sizing", "limits").output
+    assert "### Set the limit" in run("sizing", "memory").output
+
+
+def test_behavior_at_the_limits_is_one_short_table():
+    (table,) = re.findall(r"(?m)^\|---.*\n((?:\|.*\n)+)", run("sizing", "limits").output)
+    assert len(table.splitlines()) <= 10
 
 
 #: The first level whose release has `raftd docs`, and therefore accepts each of its headings.

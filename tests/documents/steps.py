@@ -21,6 +21,7 @@ _FAILURE = Step(skip="it needs a seed that fails")
 _PROXY = Step(skip="it changes the system; tests/languages runs HAProxy with this file")
 _LANGUAGES = Step(skip="tests/languages runs it")
 _FILE = {"FILE": "cluster.yaml"}
+_INSTALLED_FILE = {"/etc/raftd/raftd.yaml": "cluster.yaml"}
 
 STEPS: dict[str, dict[str, Step]] = {
     "README.md": {
@@ -40,30 +41,22 @@ STEPS: dict[str, dict[str, Step]] = {
         "ruff": _TESTS,
         ".ci/run": _TESTS,
     },
-    "docs/autoscaling.md": {
-        "raftd tube declare": Step(
-            before="start_node; raftd tube set orders ordered=true\n"
-            "raftd put orders created paid shipped --group order-7"
-        ),
-    },
+    "docs/autoscaling.md": {"curl --fail": Step(before="start_node", replace={"curl": "! curl"})},
     "docs/backups.md": {
         "raftd backup": Step(
-            before="""start_insecure_cluster
+            before="""start_insecure_cluster; raftd put mail ada bob
                 raftd init operator --config cluster.yaml --out operator.token
-                export RAFTD_TOKEN=$(<operator.token)""",
-            replace=_FILE,
+                export RAFTD_TOKEN=$(<operator.token)"""
         ),
-        "raftd restore jobs": Step(
-            before="stop_all; unset RAFTD_URL RAFTD_TOKEN; mv data/1 old", replace=_FILE
-        ),
-        "raftd restore BACKUP": Step(
-            before="mkdir empty; cd empty", replace={"BACKUP": "../jobs-2026-11-21.raftd"}
+        "raftd restore jobs.raftd --drop-tokens": Step(
+            before="stop_all; unset RAFTD_URL RAFTD_TOKEN; mkdir test; cp jobs.raftd test; cd test"
         ),
         "timeout 60": Step(after="retry is_ready localhost:11303"),
-        "raftd recover": Step(
-            before="cd ..",
-            replace=_FILE,
-            after="serve --config cluster.yaml --node 2; retry is_ready 10.0.0.2:11304",
+        "raftd restore jobs.raftd --config": Step(
+            before="cd ..", replace={"raftd restore": "! raftd restore"}
+        ),
+        "raftd recover --new-cluster": Step(
+            after="serve --config cluster.yaml --node 2; retry is_ready 10.0.0.2:11304"
         ),
     },
     "docs/celery.md": {
@@ -98,14 +91,13 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "tar c": _SERVER,
         **dict.fromkeys(("useradd", "ln -s", "chown", "for f in raftd.", "systemctl"), _SERVER),
-        **dict.fromkeys(("apt-get install haproxy", "cp -r shop", "ln -s shop"), _PROXY),
         "python3 -m venv": _INSTALL,
-        "rm -rf build": _INSTALL,
         "runuser": Step(
             replace={"runuser -u raftd -- ": "", "/etc/raftd": "."},
             after="start_cluster raftd.yaml a",
         ),
         "raftd init operator --config /etc": Step(replace={"/etc/raftd": "."}),
+        "raftd put mail hello --url": Step(replace={"raftd put": "! raftd put"}),
         "docker": _DOCKER,
         "kubectl": _KUBERNETES,
         "sh kubernetes/rollout.sh": _KUBERNETES,
@@ -138,30 +130,44 @@ STEPS: dict[str, dict[str, Step]] = {
     "docs/jobs.md": {"raftd put reports 2024": Step(before="start_guide jobs")},
     "docs/languages.md": {"raftd tube set": _NODE, "raftd work --tube shop.hooks": _LANGUAGES},
     "docs/members.md": {
-        "raftd serve --join": Step(
-            before="start_insecure_cluster", until="grep 'voters 1, 2, 3, 4$' $OUTPUT"
+        "raftd status": Step(
+            before="""configure 10.0.0.{1,2,3}; echo 'auto_membership: {}' >>cluster.yaml
+                raftd tls init --config cluster.yaml | enable_tls
+                start_cluster cluster.yaml 10.0.0.3
+                kill -9 $!; wait $! || true; rm -r data/3""",
+            replace={"raftd": "! raftd"},
         ),
-        "raftd member replace": Step(
-            before="configure_insecure 10.0.0.{1..5}; serve --config cluster.yaml --node 5"
+        "raftd member list": Step(before="retry is_ready 10.0.0.3:11304"),
+        "raftd tls renew": Step(
+            before="""sed -i '/^  3:/{p; s/3:/4:/; s/0[.]3/0.4/}' cluster.yaml"""
         ),
+        "raftd member remove": Step(before="retry is_ready 10.0.0.4:11304"),
     },
     "docs/monitoring.md": {"raftd user add": Step(before="start_secure_cluster")},
     "docs/moving.md": {
-        "raftd import beanstalkd": Step(skip="it needs beanstalkd; tests/moving runs it"),
-        "raftd export": Step(before="start_node; raftd put mail hello; raftd put mail.eu hello"),
-        "raftd import --url": Step(replace={"new.example.com": "localhost"}),
+        "raftd import beanstalkd://old.example.com:11300 --dry-run": Step(
+            before=r"""echo 127.0.0.1 new.example.com >>~/hosts
+                echo 127.0.0.2 old.example.com >>~/hosts
+                beanstalkd -l old.example.com &
+                start_node; retry bash -c ': >/dev/tcp/old.example.com/11300'
+                printf '%s\r\n' 'use mail' 'put 0 0 60 3' ada 'put 0 0 60 3' bob quit |
+                  curl telnet://old.example.com:11300"""
+        ),
+        "raftd import beanstalkd://old.example.com:11300 --follow": Step(
+            until="curl --fail localhost:11303/v1/tubes/mail", after="kill $PID; wait $PID || true"
+        ),
+        "raftd import --url": Step(replace={"raftd import": "! raftd import"}),
         "raftd grant": Step(
             before="raftd init operator --out token; export RAFTD_TOKEN=$(<token)\n"
             "raftd user add mover"
         ),
     },
     "docs/operations.md": {
-        "twistd": Step(
-            before="configure_insecure 10.0.0.{1,2,3}",
-            replace={"PIDFILE": "1.pid", "LOG": "1.log", "ID": "1", **_FILE},
-            after="""for node in 2 3; do serve --config cluster.yaml --node $node; done
-                retry is_ready 10.0.0.1:11304""",
-        ),
+        "raftd serve --config cluster.yaml 2>": Step(before="save_files operations"),
+        "NODE=": Step(after="retry is_ready localhost:11303"),
+        "kill -USR1": Step(after="retry grep draining node.log"),
+        "kill $NODE": Step(after="wait $NODE"),
+        "raftd serve --config cluster.yaml --check": Step(replace={"raftd": "! raftd"}),
     },
     "docs/performance.md": {"raftd bench": _BENCHMARK},
     "docs/queues.md": {
@@ -183,11 +189,21 @@ STEPS: dict[str, dict[str, Step]] = {
         "raftd schedule show": Step(before="retry has_skipped sync"),
     },
     "docs/security.md": {
-        "raftd tls init --config cluster.yaml": Step(
+        "raftd tls init": Step(
             before="configure a b c",
             after="enable_tls <$OUTPUT; start_cluster cluster.yaml a",
         ),
-        "curl": Step(before="raftd tls client me --config cluster.yaml"),
+        "raftd put mail again": Step(
+            before="""kill -HUP $(jobs -p)
+                retry awk '/loaded new certificates/ { n++ } END { exit n < 3 }' ~/nodes.log""",
+            replace={"raftd": "! raftd"},
+        ),
+    },
+    "docs/sizing.md": {
+        "seq": Step(
+            before="save_files sizing; serve --config trial.yaml; retry is_ready localhost:11303",
+            replace={"seq": "! seq"},
+        ),
     },
     "docs/taskiq.md": {
         "pip install": _INSTALL,
@@ -225,12 +241,42 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "kill -9": Step(after="wait $NODE1 || true"),
     },
+    "docs/upgrades.md": {
+        "raftd backup": Step(before="start_tls_cluster", replace=_INSTALLED_FILE),
+        "systemctl": _SERVER,
+        "rm -rf build": _INSTALL,
+        "raftd status": Step(
+            before="kill $!; wait $!", replace={**_INSTALLED_FILE, "raftd status": "! raftd status"}
+        ),
+    },
     "docs/users.md": {
         "raftd init": Step(before="start_tls_cluster"),
+        "raftd user add": Step(after="""MAILER_URL=$(grep -o "raftds://[^']*" $OUTPUT)"""),
+        "raftd put mail hello": Step(replace={"raftd put": "! raftd put"}),
+    },
+    "docs/reference/access.md": {
+        "raftd tls init --directory new": Step(
+            before="configure a b c; raftd tls init --config cluster.yaml | enable_tls"
+        ),
         "raftd tls init --config cluster.yaml --directory rescue": _REGAIN,
         **dict.fromkeys(("raftd user list", "raftd token create operator", "URL="), _REGAIN),
         **dict.fromkeys(("raftd backup rescue", "mv data/1", "raftd restore rescue"), _REGAIN),
     },
+    "docs/reference/cluster-behavior.md": {
+        "kubectl": _KUBERNETES,
+        **dict.fromkeys(("apt-get", "cp haproxy", "cp -rT", "ln -s", "systemctl"), _PROXY),
+        "twistd": Step(
+            before="configure_insecure 10.0.0.{1,2,3}",
+            replace={"PIDFILE": "1.pid", "LOG": "1.log", "ID": "1", **_FILE},
+            after="""for node in 2 3; do serve --config cluster.yaml --node $node; done
+                retry is_ready 10.0.0.1:11304; export RAFTD_URL=raftd://10.0.0.1:11301""",
+        ),
+        "raftd serve --join": Step(until="grep 'voters 1, 2, 3, 4$' $OUTPUT"),
+        "raftd member replace": Step(
+            before="configure_insecure 10.0.0.{1..5}; serve --config cluster.yaml --node 5"
+        ),
+    },
+    "docs/reference/versions.md": {"kubectl": _KUBERNETES},
     "docs/workers.md": {
         """raftd put mail '{"to": "ada""": Step(before="start_guide workers"),
         "raftd work": Step(until="grep -E 'done,|buried,|dead after' $OUTPUT", after="stop_worker"),
