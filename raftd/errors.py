@@ -11,7 +11,7 @@ import msgspec
 UNDECODABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 #: Advice shown when a damaged data directory prevents startup.
-ADVICE = "Do not restore an older copy of the directory; see `raftd docs troubleshooting`"
+ADVICE = "Do not restore an older copy of the directory; see `raftd docs repairs`"
 
 
 class RaftdError(Exception):

@@ -62,7 +62,7 @@ def describe_damage(
     yield (
         "start the node if it is stopped, and run `raftd scrub` to replace the damaged bodies with "
         "the copies of other nodes. If no other node is left, restore a backup, or give up the "
-        "affected jobs (see `raftd docs troubleshooting`)"
+        "affected jobs (see `raftd docs repairs`)"
     )
 
 

@@ -10,7 +10,7 @@ from raftd.storage.vote import Identity
 #: The remedy for an outdated data directory, without automatic membership.
 REPLACE_ADVICE = (
     "Attach the current disk, or replace this node with `raftd member replace` "
-    "(see `raftd docs troubleshooting`)"
+    "(see `raftd docs repairs`)"
 )
 
 

@@ -97,7 +97,7 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, tmp_path_factory, 
         assert client.ask(b"peek %d" % max(backlog)) == b"NOT_FOUND"
         assert int(client.stats()["current-jobs-ready"]) == producer.count
         client.close()
-        assert not any("troubleshooting states" in cluster.log(node) for node in cluster.nodes)
+        assert not any("repairs states" in cluster.log(node) for node in cluster.nodes)
     assert jobs.problems == []
     assert producer.count > 100
     assert producer.longest_s < MAX_PAUSE_S

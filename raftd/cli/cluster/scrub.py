@@ -209,7 +209,7 @@ def _find_differences(results: dict[int, ScrubStatus]) -> Iterator[str]:
     """Yield a line for each node whose state does not agree with that of a majority."""
     for node, status in results.items():
         if problem := _STATE_PROBLEMS.get(status.state):
-            yield f"the state of node {node} {problem} (see `raftd docs troubleshooting states`)"
+            yield f"the state of node {node} {problem} (see `raftd docs repairs states`)"
 
 
 def _find_damage(results: dict[int, ScrubStatus]) -> Iterator[str]:
@@ -228,5 +228,5 @@ def _find_damage(results: dict[int, ScrubStatus]) -> Iterator[str]:
         yield (
             "if a member is down, start it and run this command again. Otherwise, restore a "
             "backup, or give up each job with `raftd delete ID` "
-            "(see `raftd docs troubleshooting`)"
+            "(see `raftd docs repairs`)"
         )

@@ -318,7 +318,7 @@ def render(results: Results, width: int, concerns: Iterable[str] = ()) -> Render
     if disputed := set().union(*disputes):
         warnings.append(
             f"nodes {format_nodes(disputed)} have different states, and no majority agrees: jobs "
-            "may be lost or run twice (see `raftd docs troubleshooting states`)"
+            "may be lost or run twice (see `raftd docs repairs states`)"
         )
     if any(status.space_is_scarce for status in replies):
         is_upgraded = all(status.feature_level >= MEMORY_LIMIT_LEVEL for status in replies)
@@ -371,7 +371,7 @@ def _node_warnings(status: DetailedStatus) -> Iterator[str]:
     if status.is_diverged:
         yield (
             f"{node} is not ready: its state differs from that of a majority, and is being rebuilt "
-            "(see `raftd docs troubleshooting states`)"
+            "(see `raftd docs repairs states`)"
         )
     if status.is_disk_full:
         yield (

@@ -1,4 +1,4 @@
-"""Reports of how tasks have ended, for the figures of their tubes (docs/monitoring.md).
+"""Reports of how tasks have ended, for the figures of their tubes (docs/reference/alerts.md).
 
 The frameworks acknowledge a task that has failed, and send a retry as a new message, so the cluster
 sees only deleted jobs. A report is therefore part of the delete. If a task is acknowledged before

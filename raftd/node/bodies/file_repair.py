@@ -240,7 +240,7 @@ class BodyRepair:
             more = f" and {len(ids) - _LOGGED_IDS} more" if len(ids) > _LOGGED_IDS else ""
             text = (
                 f"no connected node has an intact copy of {'job' if len(ids) == 1 else 'jobs'} "
-                f"{listed}{more} (see `raftd docs troubleshooting`)"
+                f"{listed}{more} (see `raftd docs repairs`)"
             )
             self._on_note(Note(text, is_warning=True))
         self._lost, self._has_new_losses = set(ids), False

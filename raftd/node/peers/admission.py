@@ -90,7 +90,7 @@ class Admission:
                 f"node {node} reconnected with a different data directory "
                 f"({hello.directory_id.hex()}, not {known.hex()}): its disk was wiped or replaced, "
                 "so its votes and log entries are lost "
-                "(see `raftd docs troubleshooting`)",
+                "(see `raftd docs repairs`)",
             )
         return None
 

@@ -131,7 +131,7 @@ class DiskSpaceMonitor:
         text = (
             f"{DISK_FULL} ({node.store.free_bytes >> 20} MiB free): this node stores no entries "
             "and closes the connections of its clients until the queue fits again. Delete jobs or "
-            "free up space (see `raftd docs troubleshooting`)"
+            "free up space (see `raftd docs repairs`)"
             if is_full
             else "the disk is no longer full: this node stores entries again"
         )

@@ -1,4 +1,4 @@
-"""The history of this node: series, errors and ended jobs (docs/monitoring.md)."""
+"""The history of this node: series, errors and ended jobs (docs/reference/alerts.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages that report what needs attention (docs/dashboard.md)."""
+"""Messages that report what needs attention (docs/reference/alerts.md)."""
 
 from __future__ import annotations
 

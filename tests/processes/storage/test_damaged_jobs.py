@@ -1,4 +1,4 @@
-"""Running workers and damaged body files: each remedy of the troubleshooting section works."""
+"""Running workers and damaged body files: each remedy of docs/reference/repairs.md works."""
 
 from __future__ import annotations
 

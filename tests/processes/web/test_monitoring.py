@@ -49,7 +49,8 @@ def test_metrics_in_alerts_panels_and_manual_exist(tmp_path):
         existing = {name for name, _ in get_metrics(cluster, leader)}
     existing |= {name.removesuffix("_bucket") for name in existing}
     existing.add("raftd_certificate_expiry_seconds")  # with TLS only (test_tls.py)
-    files = [*MONITORING.iterdir(), MONITORING / "../../docs/monitoring.md"]
+    pages = ("monitoring", "slow-puts", "reference/alerts")
+    files = [*MONITORING.iterdir(), *(MONITORING / f"../../docs/{page}.md" for page in pages)]
     used = set(re.findall(r"\b(?:raftd|process)_\w+", "".join(map(Path.read_text, files))))
     assert len(used) > 15
     assert used - existing == set()
@@ -97,6 +98,12 @@ def test_every_alert_is_tested():
     alerts = re.findall(r"alert: (\w+)", (MONITORING / "alerts.yml").read_text())
     tested = re.findall(r'alertname="(\w+)"', (MONITORING / "alerts-test.yml").read_text())
     assert set(alerts) == set(tested)
+
+
+def test_every_alert_is_documented():
+    alerts = re.findall(r"alert: (\w+)", (MONITORING / "alerts.yml").read_text())
+    page = (MONITORING / "../../docs/reference/alerts.md").read_text()
+    assert set(alerts) == set(re.findall(r"(?m)^\| `(Raftd\w+)`", page))
 
 
 @needs_prometheus

@@ -60,7 +60,7 @@ class Rebuild:
         text = (
             f"the state of this node at entry {verdict.at_index} differs from that of nodes "
             f"{format_nodes(verdict.majority)}: it serves no clients until it has been rebuilt "
-            "(see `raftd docs troubleshooting states`)"
+            "(see `raftd docs repairs states`)"
         )
         self._on_note(Note(text, is_warning=True))
         self._disconnect_clients()

@@ -226,6 +226,6 @@ class StateComparison:
             text = (
                 f"the state at entry {disputes[0].at_index} differs between nodes "
                 f"{format_nodes({self._node.config.node, *self.disputed})}, and no majority "
-                "agrees. Nothing is discarded (see `raftd docs troubleshooting states`)"
+                "agrees. Nothing is discarded (see `raftd docs repairs states`)"
             )
             self._on_note(Note(text, is_warning=True))
