@@ -26,6 +26,13 @@ client:
   wait-search-and-cancel: client-behavior#wait-search-and-cancel
   workers: workers
 
+dashboard:
+  groups-and-parents: alerts#groups-and-parents
+  jobs: alerts#jobs
+  resource-usage: alerts#the-dashboard
+  tasks-of-frameworks: alerts#tasks-of-frameworks
+  tubes: alerts#tubes
+
 deployment:
   one-address-with-haproxy: cluster-behavior#one-address-with-haproxy
   other-ways-to-install: cluster-behavior#installation
@@ -79,6 +86,13 @@ languages:
 members:
   change-node-addresses: cluster-behavior#change-node-addresses
   manual-membership: cluster-behavior#manual-membership
+
+monitoring:
+  failures-waiting-and-running-times: alerts#failures-waiting-and-running-times
+  history: alerts#history
+  interpreting-metrics: alerts#interpreting-metrics
+  limits-of-the-history: alerts#limits-of-the-history
+  the-status-command: alerts#the-status-command
 
 moving:
   interrupted-imports: cluster-behavior#interrupted-imports
@@ -146,6 +160,10 @@ security:
 
 sizing:
   kept-data: limits#kept-data
+
+troubleshooting:
+  states-that-differ: repairs#states-that-differ
+  symptoms: repairs#repairs
 
 tutorial:
   test-it: tutorial#put-jobs-from-python-and-test-it

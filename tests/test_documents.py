@@ -44,9 +44,22 @@ def test_links_between_documents_are_valid():
     assert not wrong
 
 
-def test_pages_outside_the_reference_are_short():
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]
-    assert [page.name for page in pages if len(page.read_text().split()) > 2500] == []
+def count_words(path) -> int:
+    return len(path.read_text().split())
+
+
+def test_guides_are_short():
+    others = ("index", "guarantees", "performance", "architecture", "decisions", "testing")
+    words = {page.stem: count_words(page) for page in ROOT.glob("docs/*.md")}
+    guides = {name: count for name, count in words.items() if name not in others}
+    assert [name for name, count in guides.items() if count > 1_200] == []
+    assert sum(guides.values()) <= 17_000
+
+
+def test_readme_and_pages_for_maintainers_are_short():
+    assert count_words(ROOT / "README.md") <= 800
+    for name in ("CONTRIBUTING", "docs/architecture", "docs/decisions", "docs/testing"):
+        assert count_words(ROOT / f"{name}.md") <= 2_500, name
 
 
 def test_messages_do_not_refer_to_files_of_the_checkout():

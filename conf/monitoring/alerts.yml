@@ -49,7 +49,7 @@ groups:
         annotations:
           summary: "Other nodes refuse {{ $labels.instance }}"
           description: >-
-            The node's log states the reason (see `raftd docs troubleshooting`).
+            The node's log states the reason (see `raftd docs repairs`).
       - alert: RaftdNodeDraining
         expr: raftd_draining == 1
         for: 1h
@@ -128,7 +128,7 @@ groups:
           summary: "{{ $labels.instance }} has found a damaged body file"
           description: >-
             The node repairs it with the copies of other nodes. Check its disk
-            (see `raftd docs troubleshooting`).
+            (see `raftd docs repairs`).
       - alert: RaftdJobsLost
         expr: max by (job, cluster) (raftd_lost_jobs) > 0
         for: 5m
@@ -137,7 +137,7 @@ groups:
           summary: "{{ $value }} jobs have no intact body on any connected node"
           description: >-
             Start the nodes that are down. `raftd scrub` lists the jobs
-            (see `raftd docs troubleshooting`).
+            (see `raftd docs repairs`).
       - alert: RaftdStateDiverged
         expr: raftd_state_diverged == 1 or increase(raftd_state_divergences_total[1h]) > 0
         labels: {severity: warning}
@@ -145,7 +145,7 @@ groups:
           summary: "The state of {{ $labels.instance }} has differed from that of the majority"
           description: >-
             The node is rebuilt from the others. Its clients may have received wrong replies
-            (see `raftd docs troubleshooting states`).
+            (see `raftd docs repairs states`).
       - alert: RaftdStateDisputed
         expr: max by (job, cluster) (raftd_state_disputed) == 1
         for: 1m
@@ -153,7 +153,7 @@ groups:
         annotations:
           summary: "The nodes have different states, and no majority agrees"
           description: >-
-            Jobs may be lost or run twice (see `raftd docs troubleshooting states`).
+            Jobs may be lost or run twice (see `raftd docs repairs states`).
       - alert: RaftdPutsRefused
         expr: max by (job, cluster) (raftd_puts_refused) == 1
         labels: {severity: critical}

@@ -23,6 +23,16 @@ retry() {
 
 is_ready() { curl --fail "http://$1/readyz"; }
 
+exits_with() {
+  local status=0
+  "${@:2}" || status=$?
+  [[ $status == "$1" ]]
+}
+
+needs_attention() { [[ $(raftd attention) == *"$1"* ]]; }
+
+has_state() { curl --fail "http://localhost:11303/v1/jobs/$1" | grep "\"state\":\"$2\""; }
+
 has_progress() { curl --fail "http://localhost:11303/v1/jobs/$1" | grep rows; }
 
 # Save the code blocks of a page that start with a comment with their file name.

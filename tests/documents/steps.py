@@ -22,6 +22,7 @@ _PROXY = Step(skip="it changes the system; tests/languages runs HAProxy with thi
 _LANGUAGES = Step(skip="tests/languages runs it")
 _FILE = {"FILE": "cluster.yaml"}
 _INSTALLED_FILE = {"/etc/raftd/raftd.yaml": "cluster.yaml"}
+_CRITICAL = {"raftd": "exits_with 2 raftd"}
 
 STEPS: dict[str, dict[str, Step]] = {
     "README.md": {
@@ -73,7 +74,7 @@ STEPS: dict[str, dict[str, Step]] = {
         "python signup.py": Step(before="start_guide client"),
         "python receipt.py  #": Step(before="stop_all"),
     },
-    "docs/console.md": {"printf": _NODE},
+    "docs/console.md": {"printf '%s\\n' 'use mail'": _NODE},
     "docs/dashboard.md": {
         "raftd tls client": Step(before="configure a b c; raftd tls init --config cluster.yaml"),
         # Without a terminal, the password must be an option.
@@ -143,7 +144,13 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "raftd member remove": Step(before="retry is_ready 10.0.0.4:11304"),
     },
-    "docs/monitoring.md": {"raftd user add": Step(before="start_secure_cluster")},
+    "docs/monitoring.md": {
+        "raftd tube set": Step(before="start_guide monitoring"),
+        "raftd attention": Step(before="retry needs_attention '5 of 5'", replace=_CRITICAL),
+        "raftd errors orders": Step(after="KIND=$(awk 'NR == 2 { print $1 }' $OUTPUT)"),
+        "raftd errors orders KIND": Step(replace={"KIND": "$KIND"}),
+        "raftd user add": Step(before="stop_all; start_secure_cluster"),
+    },
     "docs/moving.md": {
         "raftd import beanstalkd://old.example.com:11300 --dry-run": Step(
             before=r"""echo 127.0.0.1 new.example.com >>~/hosts
@@ -215,6 +222,7 @@ STEPS: dict[str, dict[str, Step]] = {
         # One attempt of the first task, and three of the second.
         "python send.py b": Step(after="test $(grep -c 'Executing task' $WORKER_LOG) = 4"),
     },
+    "docs/slow-puts.md": {"python": Step(before="start_guide slow-puts")},
     "docs/testing.md": {
         "raftd sim --seed 42 --minimise": _FAILURE,
         "raftd sim --plan": _FAILURE,
@@ -222,7 +230,13 @@ STEPS: dict[str, dict[str, Step]] = {
         "python -m tests.shop": Step(skip="it takes minutes, and mounts file systems"),
     },
     "docs/troubleshooting.md": {
-        "raftd scrub": Step(before="start_insecure_cluster", replace=_FILE),
+        "raftd put mail ada": _NODE,
+        "raftd attention": Step(before="retry needs_attention 'No worker'", replace=_CRITICAL),
+        "raftd work --tube mail --exec cat": Step(before="retry has_state 1 ready"),
+        "raftd work --tube mail --exec 'sleep": Step(after="retry has_state 2 reserved"),
+        "raftd cancel": Step(after="wait $!"),
+        "raftd put mail joe": Step(replace={"raftd": "exits_with 1 raftd"}),
+        "raftd scrub": Step(before="stop_all; start_insecure_cluster"),
     },
     "docs/tutorial.md": {
         # The plugins of raftd's own test suite would only slow pytest down.
