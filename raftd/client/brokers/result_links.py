@@ -117,7 +117,7 @@ class ResultLinks:
         self._tube = to_tube(name)
 
     def set(self, key: str, others: list[str] | str) -> None:
-        """In the background, link a key to those that it depends on, or make it an alias."""
+        """Link a key to those that it depends on, or make it an alias. This does not wait."""
         body = json.dumps(others).encode()
         with mark_broker_puts():
             call = value_calls.set_value(self._tube, to_unique(key, "link"), body, _LINK_S)
