@@ -72,6 +72,7 @@ jobs:
   limits-of-waits-and-results: job-behavior#waiting-and-results
   progress: job-behavior#progress
   putting-into-several-tubes: job-behavior#putting-into-several-tubes
+  run-a-job-later-or-first: jobs#run-a-job-later
   search: job-behavior#search
   time-limits: job-behavior#time-limits
   unique-and-delayed-jobs: job-behavior#unique-and-delayed-jobs
@@ -144,6 +145,7 @@ queues:
 schedules:
   rules: job-behavior#schedules
   set-a-schedule-again: job-behavior#setting-a-schedule-again
+  try-it-now: schedules#put-a-job-every-morning
 
 security:
   audit-log: access#audit-log
@@ -166,7 +168,7 @@ troubleshooting:
   symptoms: repairs#repairs
 
 tutorial:
-  test-it: tutorial#put-jobs-from-python-and-test-it
+  put-jobs-from-python-and-test-it: tutorial#put-jobs-from-python
 
 upgrades:
   new-features: versions#new-features
@@ -193,6 +195,7 @@ workflows:
   atomic-steps: workflows#chain-jobs-into-a-pipeline
   effects-on-a-group: workflow-behavior#effects-on-a-group
   groups: workflows#share-a-tube-between-customers
+  groups-parent-jobs-and-atomic-steps: workflows
   limits-and-rights: workflow-behavior#limits-and-rights
   ordered-groups: workflows#run-jobs-in-order
   parent-jobs: workflows#run-a-job-after-other-jobs

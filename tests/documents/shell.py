@@ -21,7 +21,7 @@ ISOLATED = ["unshare", "--map-root-user", "--net", "--uts", "--pid", "--mount-pr
 _BLOCK = re.compile(r"^( *)```(\w*)\n(?s:(.*?))^\1```|(?<=\n\n)((?:    .*\n)+)", re.MULTILINE)
 #: The beginning of a block that has no language but contains commands.
 _PROGRAM = re.compile(r"\$ |(raftd|pip|python3?|pytest|ruff|git|curl|twistd|\.ci/run)\s")
-_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z")
+_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d(?:T[\d:.]+Z| [\d:]+\+00:00)")
 
 
 @dataclass

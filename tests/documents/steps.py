@@ -192,7 +192,12 @@ STEPS: dict[str, dict[str, Step]] = {
         ("raftd", "RAFTD_HTTP", "curl", "npx"), _LANGUAGES
     ),
     "docs/schedules.md": {
-        "raftd schedule add report": Step(before="start_guide schedules"),
+        "raftd schedule add demo": Step(before="export TZ=UTC; start_guide schedules"),
+        "raftd work": Step(
+            until="awk '/done,/ { n++ } END { exit n < 2 }' $OUTPUT", after="stop_worker"
+        ),
+        # The comparison of the output ignores timestamps.
+        "raftd schedule list": Step(after="grep ' 0[45]:30:00+00:00' $OUTPUT"),
         "raftd schedule show": Step(before="retry has_skipped sync"),
     },
     "docs/security.md": {
@@ -243,13 +248,15 @@ STEPS: dict[str, dict[str, Step]] = {
         "pytest": Step(
             before="export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"
         ),
+        "pip install": _INSTALL,
         "raftd serve 2>": Step(
-            before="mkdir ~/shop; cd ~/shop; save_files tutorial",
+            before="export PYTHONUNBUFFERED=1; save_files tutorial",
             after="retry is_ready localhost:11303",
         ),
+        "raftd work receipts=shop:send_receipt 2>": Step(after="retry grep sent $OUTPUT"),
         """raftd put receipts '{"to": "bob""": Step(replace={"--wait": "--wait || (($? == 3))"}),
-        "raftd wait 3": Step(replace={"wait 3": "wait 3 || (($? == 4))"}),
-        "raftd peek": Step(before="retry has_progress 3"),
+        "raftd wait 4": Step(replace={"wait 4": "wait 4 || (($? == 4))"}),
+        "raftd peek": Step(before="retry has_progress 4"),
         "export RAFTD_URL": Step(
             after="for n in 1 2 3; do retry is_ready localhost:113${n}4; done"
         ),
@@ -293,7 +300,9 @@ STEPS: dict[str, dict[str, Step]] = {
     "docs/reference/versions.md": {"kubectl": _KUBERNETES},
     "docs/workers.md": {
         """raftd put mail '{"to": "ada""": Step(before="start_guide workers"),
-        "raftd work": Step(until="grep -E 'done,|buried,|dead after' $OUTPUT", after="stop_worker"),
+        "raftd work": Step(
+            until="grep -E 'done,|dead-lettered,|dead after' $OUTPUT", after="stop_worker"
+        ),
         "raftd work exports=reports:export --threads": Step(
             until="awk '/done,/ { n++ } END { exit n < 2 }' $OUTPUT", after="stop_worker"
         ),
@@ -305,5 +314,5 @@ STEPS: dict[str, dict[str, Step]] = {
             before="export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"
         ),
     },
-    "docs/workflows.md": {"python album.py": Step(before="start_guide workflows")},
+    "docs/workflows.md": {"raftd put download": Step(before="start_guide workflows")},
 }
