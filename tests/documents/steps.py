@@ -34,7 +34,6 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "pip install": _INSTALL,
     },
-    "docs/index.md": {"pip install": _INSTALL},
     "CONTRIBUTING.md": {
         "python3 -m venv": _INSTALL,
         "pip install": _INSTALL,

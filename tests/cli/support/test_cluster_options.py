@@ -25,6 +25,7 @@ TLS = "tls: {ca: ca.pem, certificate: 'node {node}.pem', key: '{node}.key'}\n"
 #: Commands that read only files, or start their own nodes.
 LOCAL = {
     "docs",
+    "example",
     "log",
     "restore",
     "recover",
