@@ -216,7 +216,7 @@ def test_replace_another_authority(site):
     site.reload_and_connect()
 
 
-def test_switch_a_running_cluster_to_tls(tmp_path):
+def test_switch_a_running_cluster_to_tls_and_back(tmp_path):
     def configure(settings):
         for node in site.nodes:
             site.find_config(node).write_text(yaml.safe_dump(settings))
@@ -240,3 +240,9 @@ def test_switch_a_running_cluster_to_tls(tmp_path):
         configure(secure)
         site.put("shop")
         site.assert_refused(None)
+        assert "To switch back, reverse the steps." in GUIDE
+        configure(secure | {"tls": secure["tls"] | mode})
+        site.put("shop")
+        site.put()
+        configure(plain)
+        site.put()
