@@ -433,6 +433,7 @@ def _match_sessions(
         if (
             call.connection is not None
             and not call.is_read
+            and call.command[:2] != [TOUCH, 0]  # in the log, it looks like a gateway's own command
             and (call.replied_at is None or call.index)
         ):
             requests[call.connection].append(call)
