@@ -105,7 +105,7 @@ class SimSession:
 
     def __init__(self, world: SessionWorld, number: int, tubes: int, jobs: list[int]) -> None:
         self.calls: list[RecordedCall] = []
-        self.is_ended = False
+        self.is_ending = self.is_ended = False
         self.checks = world.checks
         #: Whether subscriptions report the start of a job. Those of released clients do not.
         self.reports_start = number % 3 != 1
@@ -429,7 +429,10 @@ class SimSession:
             self._jobs.extend(range(result.first, result.first + result.count))
 
     def end(self) -> None:
-        """End the session, and disconnect."""
+        """End the session, and disconnect. A second call has no effect."""
+        if self.is_ending:
+            return
+        self.is_ending = True
 
         def ended(result: object) -> None:
             self.is_ended = True

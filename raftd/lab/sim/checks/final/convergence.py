@@ -237,11 +237,7 @@ class ConvergenceCheck:
                 # This feature level does not support sessions, so none was created.
                 session.is_ended = True
             return
-        sim.wait(
-            _BURST_TIMEOUT_MS,
-            lambda: all(session.core.is_attached for session in sim.sessions),
-            lambda: "a client did not attach to its session",
-        )
+        sim.wait(_BURST_TIMEOUT_MS, self._attach, lambda: "a client did not attach to its session")
         if sim.sessions and any(
             process.node.machine.schedules.by_name for process in self._alive.values()
         ):
@@ -255,6 +251,20 @@ class ConvergenceCheck:
             lambda: all(session.is_ended for session in sim.sessions),
             lambda: "a session did not end",
         )
+
+    def _attach(self) -> bool:
+        """Return whether all clients have attached. Meanwhile, end the attached sessions.
+
+        They never finish their jobs, so their touches can keep a throttled cluster saturated, and a
+        handshake then always times out. The first session remains, to remove the schedules.
+        """
+        sessions = self._sim.sessions
+        if all(session.core.is_attached or session.is_ending for session in sessions):
+            return True
+        for session in sessions[1:]:
+            if session.core.is_attached:
+                session.end()
+        return False
 
     def _remove_schedules(self) -> bool:
         """Request the removal of all schedules. Return whether none remain."""
