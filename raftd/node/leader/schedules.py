@@ -110,6 +110,9 @@ class ScheduleProposals:
                 if not self._propose(schedule, _correct_next_tick):
                     break
             self._to_recalculate.pop()
+            # The correction has no effect if the schedule is set again first, so check it later.
+            if self._is_pending(name, machine):
+                self._to_recalculate.insert(0, name)
 
     def _is_pending(self, name: str, machine: StateMachine) -> bool:
         """Return whether the log contains an unapplied entry for the schedule."""

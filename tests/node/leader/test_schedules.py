@@ -173,6 +173,24 @@ def test_schedule_continues_with_clock_of_new_leader():
     assert clocks.put_in(10_000) in (9, 10, 11)
 
 
+def test_schedule_that_is_set_again_during_its_correction_is_corrected():
+    clocks = Clocks(3)
+    leader = clocks.leader
+    clocks.ahead_ms[leader] = HOUR_MS
+    clocks.plan(every_ms=1_000)
+    clocks.run(5_000)
+    client, raft = Client(clocks, leader), clocks[leader].raft
+    plan, last_index = msgspec.structs.replace(beat(clocks).plan, tube="other"), raft.log.last_index
+    clocks.network.count_copies = lambda sender, to, message: 0
+    client.submit(c.ChangeSchedule(client.session.number, operations.SetSchedule("beat", plan)))
+    assert clocks.run(50, lambda: raft.log.last_index > last_index)
+    clocks.ahead_ms[leader] = 0
+    clocks.run(60)
+    clocks.network.count_copies = None
+    clocks.run(1_000)
+    assert clocks.put_in(10_000) in (9, 10, 11)
+
+
 @pytest.mark.parametrize("puts_missed", [False, True])
 def test_occurrence_put_too_early_is_not_repeated(puts_missed):
     clocks = Clocks()
