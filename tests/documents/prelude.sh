@@ -109,22 +109,23 @@ configure_insecure() {
 # Append the settings that `raftd tls init` has printed.
 enable_tls() { sed -n '/^tls:/,$p' >>cluster.yaml; }
 
+# Start the three nodes of a configuration, and wait until each of the given hosts is ready.
 start_cluster() {
-  local node
+  local node host
   for node in 1 2 3; do serve --config "$1" --node $node; done
-  retry is_ready "$2:11304"
+  for host in "${@:2}"; do retry is_ready "$host:11304"; done
 }
 
 start_insecure_cluster() {
   configure_insecure 10.0.0.{1,2,3}
-  start_cluster cluster.yaml 10.0.0.1
+  start_cluster cluster.yaml 10.0.0.{1,2,3}
   export RAFTD_URL=raftd://10.0.0.1:11301
 }
 
 start_tls_cluster() {
   configure a b c
   raftd tls init --config cluster.yaml | enable_tls
-  start_cluster cluster.yaml a
+  start_cluster cluster.yaml a b c
   export RAFTD_URL='raftds://a?ca=tls/ca.pem&certificate=tls/operator.pem&key=tls/operator.key'
 }
 

@@ -94,7 +94,7 @@ STEPS: dict[str, dict[str, Step]] = {
         "python3 -m venv": _INSTALL,
         "runuser": Step(
             replace={"runuser -u raftd -- ": "", "/etc/raftd": "."},
-            after="start_cluster raftd.yaml a",
+            after="start_cluster raftd.yaml a b c",
         ),
         "raftd init operator --config /etc": Step(replace={"/etc/raftd": "."}),
         "raftd put mail hello --url": Step(replace={"raftd put": "! raftd put"}),
@@ -133,7 +133,7 @@ STEPS: dict[str, dict[str, Step]] = {
         "raftd status": Step(
             before="""configure 10.0.0.{1,2,3}; echo 'auto_membership: {}' >>cluster.yaml
                 raftd tls init --config cluster.yaml | enable_tls
-                start_cluster cluster.yaml 10.0.0.3
+                start_cluster cluster.yaml 10.0.0.{1,2,3}
                 kill -9 $!; wait $! || true; rm -r data/3""",
             replace={"raftd": "! raftd"},
         ),
@@ -202,7 +202,7 @@ STEPS: dict[str, dict[str, Step]] = {
     "docs/security.md": {
         "raftd tls init": Step(
             before="configure a b c",
-            after="enable_tls <$OUTPUT; start_cluster cluster.yaml a",
+            after="enable_tls <$OUTPUT; start_cluster cluster.yaml a b c",
         ),
         "raftd put mail again": Step(
             before="""kill -HUP $(jobs -p)
@@ -289,7 +289,8 @@ STEPS: dict[str, dict[str, Step]] = {
             before="configure_insecure 10.0.0.{1,2,3}",
             replace={"PIDFILE": "1.pid", "LOG": "1.log", "ID": "1", **_FILE},
             after="""for node in 2 3; do serve --config cluster.yaml --node $node; done
-                retry is_ready 10.0.0.1:11304; export RAFTD_URL=raftd://10.0.0.1:11301""",
+                for node in 1 2 3; do retry is_ready 10.0.0.$node:11304; done
+                export RAFTD_URL=raftd://10.0.0.1:11301""",
         ),
         "raftd serve --join": Step(until="grep 'voters 1, 2, 3, 4$' $OUTPUT"),
         "raftd member replace": Step(
