@@ -1,5 +1,8 @@
 """Dramatiq with its default middleware and a result backend."""
 
+import logging
+import threading
+
 import dramatiq
 from dramatiq.results import Results
 
@@ -10,6 +13,19 @@ broker = RaftdBroker(URL)
 broker.add_middleware(Results(backend=RaftdResultBackend(URL), store_results=True))
 dramatiq.set_broker(broker)
 
+# Dramatiq runs actors before its worker process has reported to the main process. If the worker
+# is killed during that report, it keeps a lock, and the main process hangs instead of exiting.
+has_booted = threading.Event()
+
+
+def notice_boot(record):
+    if record.msg == "Worker process is ready for action.":
+        has_booted.set()
+    return True
+
+
+logging.getLogger("dramatiq.WorkerProcess(0)").addFilter(notice_boot)
+
 
 def requeue():
     raise dramatiq.Retry(delay=0)
@@ -17,6 +33,7 @@ def requeue():
 
 @dramatiq.actor(queue_name=TUBE)
 def work(name):
+    has_booted.wait()
     return run(name, requeue)
 
 
