@@ -282,10 +282,11 @@ async def use_level_8(queue: Any) -> None:
 
 
 async def use_level_9(queue: Any) -> None:
-    await get(queue.put("observed", "fails"))
-    await get((await get(queue.reserve("observed"))).bury("no customer 17"))
+    # After a put, the figures would depend on the time of the node's next sample.
     figures = (await get(queue.figures("observed")))["observed"]
     show("figures", [figures.added, figures.completed, figures.failed])
+    await get(queue.put("observed", "fails"))
+    await get((await get(queue.reserve("observed"))).bury("no customer 17"))
     (kind,) = await get(queue.errors("observed"))
     show("errors", [kind.title, kind.count])
     show("find", [job.id for job in await get_all(queue.find("observed", error_kind=kind.id))])
