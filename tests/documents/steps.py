@@ -249,8 +249,7 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "pip install": _INSTALL,
         "raftd serve 2>": Step(
-            before="export PYTHONUNBUFFERED=1; save_files tutorial",
-            after="retry is_ready localhost:11303",
+            before="save_files tutorial", after="retry is_ready localhost:11303"
         ),
         "raftd work receipts=shop:send_receipt 2>": Step(after="retry grep sent $OUTPUT"),
         """raftd put receipts '{"to": "bob""": Step(replace={"--wait": "--wait || (($? == 3))"}),
