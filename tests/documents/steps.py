@@ -306,7 +306,12 @@ STEPS: dict[str, dict[str, Step]] = {
             until="awk '/done,/ { n++ } END { exit n < 2 }' $OUTPUT", after="stop_worker"
         ),
         "raftd work exports=reports:export --grace": Step(
-            until="grep exporting $OUTPUT", after="kill $PID; wait $PID"
+            # The job must still run when the worker receives the signal, so it waits for a pipe.
+            before="""mkfifo gate
+                sed -i.orig 's/sleep(.*)/to_thread(open, "gate")/' reports.py""",
+            until="grep exporting $OUTPUT",
+            after="""kill $PID; retry grep stopping: $OUTPUT; : >gate; wait $PID
+                mv reports.py.orig reports.py""",
         ),
         # A checkout that is not installed has no entry point for the plugin.
         "pytest": Step(
