@@ -77,6 +77,12 @@ has_buried_job() { raftd jobs "$1" --state buried | grep -w buried; }
 
 is_empty() { curl --fail "http://localhost:11303/v1/tubes/$1/jobs" | grep -F '"jobs":[]'; }
 
+# Whether the promotion of a node is committed, according to the first node of cluster.yaml.
+is_voter() {
+  raftd member list --config cluster.yaml --json | tr -d ' \n' |
+    grep "\"is_settled\":true.*\"node\":$1,\"state\":\"voter\""
+}
+
 # Create a project with two databases and the files of the Django guide.
 start_django_project() {
   django-admin startproject shop .

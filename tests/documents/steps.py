@@ -137,11 +137,11 @@ STEPS: dict[str, dict[str, Step]] = {
                 kill -9 $!; wait $! || true; rm -r data/3""",
             replace={"raftd": "! raftd"},
         ),
-        "raftd member list": Step(before="retry is_ready 10.0.0.3:11304"),
+        "raftd member list": Step(before="retry is_ready 10.0.0.3:11304; retry is_voter 103"),
         "raftd tls renew": Step(
             before="""sed -i '/^  3:/{p; s/3:/4:/; s/0[.]3/0.4/}' cluster.yaml"""
         ),
-        "raftd member remove": Step(before="retry is_ready 10.0.0.4:11304"),
+        "raftd member remove": Step(before="retry is_ready 10.0.0.4:11304; retry is_voter 104"),
     },
     "docs/monitoring.md": {
         "raftd tube set": Step(before="start_guide monitoring"),
