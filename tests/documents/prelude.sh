@@ -83,6 +83,15 @@ is_voter() {
     grep "\"is_settled\":true.*\"node\":$1,\"state\":\"voter\""
 }
 
+# Send a request to a host with the certificate of a client.
+curl_as() {
+  curl --fail --cacert tls/ca.pem --cert "tls/$1.pem" --key "tls/$1.key" "https://$2:11303$3"
+}
+
+refuses() { ! curl_as "$2" "$1" /healthz; }
+
+knows_leader() { curl_as operator "$1" /readyz | grep "\"leader\":$2"; }
+
 # Create a project with two databases and the files of the Django guide.
 start_django_project() {
   django-admin startproject shop .

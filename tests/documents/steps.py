@@ -205,8 +205,7 @@ STEPS: dict[str, dict[str, Step]] = {
             after="enable_tls <$OUTPUT; start_cluster cluster.yaml a b c",
         ),
         "raftd put mail again": Step(
-            before="""kill -HUP $(jobs -p)
-                retry awk '/loaded new certificates/ { n++ } END { exit n < 3 }' ~/nodes.log""",
+            before="kill -HUP $(jobs -p); for host in a b c; do retry refuses $host shop; done",
             replace={"raftd": "! raftd"},
         ),
     },
@@ -265,7 +264,8 @@ STEPS: dict[str, dict[str, Step]] = {
         "systemctl": _SERVER,
         "rm -rf build": _INSTALL,
         "raftd status": Step(
-            before="kill $!; wait $!", replace={**_INSTALLED_FILE, "raftd status": "! raftd status"}
+            before="kill $!; wait $!; for host in a b; do retry knows_leader $host '[12]'; done",
+            replace={**_INSTALLED_FILE, "raftd status": "! raftd status"},
         ),
     },
     "docs/users.md": {
