@@ -71,6 +71,9 @@ stop_worker() {
   wait $PID
 }
 
+# The leader proposes the disk limit after the memory limit.
+has_limits() { curl --fail http://localhost:11303/metrics | grep '^raftd_disk_limit_bytes [1-9]'; }
+
 has_skipped() { curl --fail "http://localhost:11303/v1/schedules/$1" | grep '"skipped":[1-9]'; }
 
 has_buried_job() { raftd jobs "$1" --state buried | grep -w buried; }

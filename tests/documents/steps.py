@@ -211,7 +211,7 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/sizing.md": {
         "seq": Step(
-            before="save_files sizing; serve --config trial.yaml; retry is_ready localhost:11303",
+            before="save_files sizing; serve --config trial.yaml; retry has_limits",
             replace={"seq": "! seq"},
         ),
     },
