@@ -23,6 +23,8 @@ _LANGUAGES = Step(skip="tests/languages runs it")
 _FILE = {"FILE": "cluster.yaml"}
 _INSTALLED_FILE = {"/etc/raftd/raftd.yaml": "cluster.yaml"}
 _CRITICAL = {"raftd": "exits_with 2 raftd"}
+#: By default, a node that stalls for two seconds counts as not responding.
+_PATIENT_STATUS = "raftd status --timeout 15"
 
 STEPS: dict[str, dict[str, Step]] = {
     "README.md": {
@@ -71,7 +73,11 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/client.md": {
         "python signup.py": Step(before="start_guide client"),
-        "python receipt.py  #": Step(before="stop_all"),
+        # The short timeout is for the outage. A running node can stall for longer.
+        "python receipt.py": Step(before="sed -i 's/timeout=2)/timeout=30)/' receipt.py"),
+        "python receipt.py  #": Step(
+            before="stop_all; sed -i 's/timeout=30)/timeout=2)/' receipt.py"
+        ),
     },
     "docs/console.md": {"printf '%s\\n' 'use mail'": _NODE},
     "docs/dashboard.md": {
@@ -214,6 +220,7 @@ STEPS: dict[str, dict[str, Step]] = {
             before="save_files sizing; serve --config trial.yaml; retry has_limits",
             replace={"seq": "! seq"},
         ),
+        "raftd status": Step(replace={"raftd status": _PATIENT_STATUS}),
     },
     "docs/taskiq.md": {
         "pip install": _INSTALL,
@@ -265,7 +272,7 @@ STEPS: dict[str, dict[str, Step]] = {
         "rm -rf build": _INSTALL,
         "raftd status": Step(
             before="kill $!; wait $!; for host in a b; do retry knows_leader $host '[12]'; done",
-            replace={**_INSTALLED_FILE, "raftd status": "! raftd status"},
+            replace={**_INSTALLED_FILE, "raftd status": f"! {_PATIENT_STATUS}"},
         ),
     },
     "docs/users.md": {
