@@ -33,9 +33,9 @@ def upgrade(cluster, node):
     cluster.leader()
 
 
-def has_current_level(cluster):
+def has_level(cluster, level):
     statuses = map(cluster.status, cluster.nodes)
-    return all(status and status.feature_level == FEATURE_LEVEL for status in statuses)
+    return all(status and status.feature_level == level for status in statuses)
 
 
 class Peer:
@@ -83,6 +83,7 @@ def test_results_and_chords_are_shared_during_a_rolling_upgrade(tmp_path, tmp_pa
     source = extract_source(level, tmp_path_factory.mktemp("released"))
     with MixedCluster(tmp_path, source) as cluster, ExitStack() as stack:
         cluster.leader()
+        wait_for(lambda: has_level(cluster, level), WAIT_S)
         peers = [stack.enter_context(start_peer(code, cluster)) for code in (source, REPOSITORY)]
         old, new = peers
         share_results(peers)
@@ -94,7 +95,7 @@ def test_results_and_chords_are_shared_during_a_rolling_upgrade(tmp_path, tmp_pa
         assert [old("work"), new("work")] == ["member"] * 2
         upgrade(cluster, 3)
         client = stack.enter_context(Client(url(cluster)))
-        wait_for(lambda: has_current_level(cluster), WAIT_S)
+        wait_for(lambda: has_level(cluster, FEATURE_LEVEL), WAIT_S)
         tasks = [peer("work") for peer in (old, old, new, new, old, new, old)]
         assert tasks == ["member"] * 4 + ["callback"] * 2 + [None]
         assert [peer("get", id) for peer in peers for id in chords] == [[0, 1, 2]] * 4
