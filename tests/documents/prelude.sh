@@ -71,8 +71,8 @@ stop_worker() {
   wait $PID
 }
 
-# The leader proposes the disk limit after the memory limit.
-has_limits() { curl --fail http://localhost:11303/metrics | grep '^raftd_disk_limit_bytes [1-9]'; }
+# Whether a new node has applied the feature level, the memory limit and finally the disk limit.
+has_limits() { curl --fail "http://$1:11303/metrics" | grep '^raftd_disk_limit_bytes [1-9]'; }
 
 has_skipped() { curl --fail "http://localhost:11303/v1/schedules/$1" | grep '"skipped":[1-9]'; }
 
@@ -138,6 +138,7 @@ start_cluster() {
 start_insecure_cluster() {
   configure_insecure 10.0.0.{1,2,3}
   start_cluster cluster.yaml 10.0.0.{1,2,3}
+  for host in 10.0.0.{1,2,3}; do retry has_limits $host; done
   export RAFTD_URL=raftd://10.0.0.1:11301
 }
 

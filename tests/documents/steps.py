@@ -217,7 +217,7 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/sizing.md": {
         "seq": Step(
-            before="save_files sizing; serve --config trial.yaml; retry has_limits",
+            before="save_files sizing; serve --config trial.yaml; retry has_limits localhost",
             replace={"seq": "! seq"},
         ),
         "raftd status": Step(replace={"raftd status": _PATIENT_STATUS}),
