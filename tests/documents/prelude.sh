@@ -9,6 +9,8 @@ ip address add 10.0.0.1/24 dev lo
 printf '%s\n' '127.0.0.1 localhost a' '127.0.0.2 b' '127.0.0.3 c' >~/hosts
 mount --bind ~/hosts /etc/hosts
 echo no-progress-meter >~/.curlrc
+# Programs print at once, as in a terminal.
+export PYTHONUNBUFFERED=1
 
 # `set -e` ignores a failure on the left of `&&`.
 check() { [[ $1 == 0 ]] || exit "$1"; }
@@ -54,9 +56,8 @@ start_node() {
   retry is_ready localhost:11303
 }
 
-# Start a node, and save the files of a guide. Its programs print at once, as in a terminal.
+# Start a node, and save the files of a guide.
 start_guide() {
-  export PYTHONUNBUFFERED=1
   serve
   save_files "$1"
   retry is_ready localhost:11303
@@ -70,11 +71,29 @@ stop_worker() {
   wait $PID
 }
 
+# Whether a new node has applied the feature level, the memory limit and finally the disk limit.
+has_limits() { curl --fail "http://$1:11303/metrics" | grep '^raftd_disk_limit_bytes [1-9]'; }
+
 has_skipped() { curl --fail "http://localhost:11303/v1/schedules/$1" | grep '"skipped":[1-9]'; }
 
 has_buried_job() { raftd jobs "$1" --state buried | grep -w buried; }
 
 is_empty() { curl --fail "http://localhost:11303/v1/tubes/$1/jobs" | grep -F '"jobs":[]'; }
+
+# Whether the promotion of a node is committed, according to the first node of cluster.yaml.
+is_voter() {
+  raftd member list --config cluster.yaml --json | tr -d ' \n' |
+    grep "\"is_settled\":true.*\"node\":$1,\"state\":\"voter\""
+}
+
+# Send a request to a host with the certificate of a client.
+curl_as() {
+  curl --fail --cacert tls/ca.pem --cert "tls/$1.pem" --key "tls/$1.key" "https://$2:11303$3"
+}
+
+refuses() { ! curl_as "$2" "$1" /healthz; }
+
+knows_leader() { curl_as operator "$1" /readyz | grep "\"leader\":$2"; }
 
 # Create a project with two databases and the files of the Django guide.
 start_django_project() {
@@ -119,6 +138,7 @@ start_cluster() {
 start_insecure_cluster() {
   configure_insecure 10.0.0.{1,2,3}
   start_cluster cluster.yaml 10.0.0.{1,2,3}
+  for host in 10.0.0.{1,2,3}; do retry has_limits $host; done
   export RAFTD_URL=raftd://10.0.0.1:11301
 }
 

@@ -23,6 +23,8 @@ _LANGUAGES = Step(skip="tests/languages runs it")
 _FILE = {"FILE": "cluster.yaml"}
 _INSTALLED_FILE = {"/etc/raftd/raftd.yaml": "cluster.yaml"}
 _CRITICAL = {"raftd": "exits_with 2 raftd"}
+#: By default, a node that stalls for two seconds counts as not responding.
+_PATIENT_STATUS = "raftd status --timeout 15"
 
 STEPS: dict[str, dict[str, Step]] = {
     "README.md": {
@@ -71,7 +73,11 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/client.md": {
         "python signup.py": Step(before="start_guide client"),
-        "python receipt.py  #": Step(before="stop_all"),
+        # The short timeout is for the outage. A running node can stall for longer.
+        "python receipt.py": Step(before="sed -i 's/timeout=2)/timeout=30)/' receipt.py"),
+        "python receipt.py  #": Step(
+            before="stop_all; sed -i 's/timeout=30)/timeout=2)/' receipt.py"
+        ),
     },
     "docs/console.md": {"printf '%s\\n' 'use mail'": _NODE},
     "docs/dashboard.md": {
@@ -137,11 +143,11 @@ STEPS: dict[str, dict[str, Step]] = {
                 kill -9 $!; wait $! || true; rm -r data/3""",
             replace={"raftd": "! raftd"},
         ),
-        "raftd member list": Step(before="retry is_ready 10.0.0.3:11304"),
+        "raftd member list": Step(before="retry is_ready 10.0.0.3:11304; retry is_voter 103"),
         "raftd tls renew": Step(
             before="""sed -i '/^  3:/{p; s/3:/4:/; s/0[.]3/0.4/}' cluster.yaml"""
         ),
-        "raftd member remove": Step(before="retry is_ready 10.0.0.4:11304"),
+        "raftd member remove": Step(before="retry is_ready 10.0.0.4:11304; retry is_voter 104"),
     },
     "docs/monitoring.md": {
         "raftd tube set": Step(before="start_guide monitoring"),
@@ -205,16 +211,16 @@ STEPS: dict[str, dict[str, Step]] = {
             after="enable_tls <$OUTPUT; start_cluster cluster.yaml a b c",
         ),
         "raftd put mail again": Step(
-            before="""kill -HUP $(jobs -p)
-                retry awk '/loaded new certificates/ { n++ } END { exit n < 3 }' ~/nodes.log""",
+            before="kill -HUP $(jobs -p); for host in a b c; do retry refuses $host shop; done",
             replace={"raftd": "! raftd"},
         ),
     },
     "docs/sizing.md": {
         "seq": Step(
-            before="save_files sizing; serve --config trial.yaml; retry is_ready localhost:11303",
+            before="save_files sizing; serve --config trial.yaml; retry has_limits localhost",
             replace={"seq": "! seq"},
         ),
+        "raftd status": Step(replace={"raftd status": _PATIENT_STATUS}),
     },
     "docs/taskiq.md": {
         "pip install": _INSTALL,
@@ -249,8 +255,7 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "pip install": _INSTALL,
         "raftd serve 2>": Step(
-            before="export PYTHONUNBUFFERED=1; save_files tutorial",
-            after="retry is_ready localhost:11303",
+            before="save_files tutorial", after="retry is_ready localhost:11303"
         ),
         "raftd work receipts=shop:send_receipt 2>": Step(after="retry grep sent $OUTPUT"),
         """raftd put receipts '{"to": "bob""": Step(replace={"--wait": "--wait || (($? == 3))"}),
@@ -266,7 +271,8 @@ STEPS: dict[str, dict[str, Step]] = {
         "systemctl": _SERVER,
         "rm -rf build": _INSTALL,
         "raftd status": Step(
-            before="kill $!; wait $!", replace={**_INSTALLED_FILE, "raftd status": "! raftd status"}
+            before="kill $!; wait $!; for host in a b; do retry knows_leader $host '[12]'; done",
+            replace={**_INSTALLED_FILE, "raftd status": f"! {_PATIENT_STATUS}"},
         ),
     },
     "docs/users.md": {
@@ -307,7 +313,12 @@ STEPS: dict[str, dict[str, Step]] = {
             until="awk '/done,/ { n++ } END { exit n < 2 }' $OUTPUT", after="stop_worker"
         ),
         "raftd work exports=reports:export --grace": Step(
-            until="grep exporting $OUTPUT", after="kill $PID; wait $PID"
+            # The job must still run when the worker receives the signal, so it waits for a pipe.
+            before="""mkfifo gate
+                sed -i.orig 's/sleep(.*)/to_thread(open, "gate")/' reports.py""",
+            until="grep exporting $OUTPUT",
+            after="""kill $PID; retry grep stopping: $OUTPUT; : >gate; wait $PID
+                mv reports.py.orig reports.py""",
         ),
         # A checkout that is not installed has no entry point for the plugin.
         "pytest": Step(
