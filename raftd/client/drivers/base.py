@@ -164,6 +164,8 @@ class Driver(ABC):
         """Start a call. `done` receives the reply, or the error."""
         self._queue_call(call, done)
         self._flush()
+        if call.is_background:  # only now, because the next job can kill the process
+            done(r.UnchangedJobs([]))
 
     def _queue_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Prepare a call for the next `_flush`."""
@@ -182,7 +184,6 @@ class Driver(ABC):
             self._background_calls += 1
             finished = partial(self._background_call_ended, call, reservation)
             self.core.finish(reservation, operation, now_s, inf, finished)
-            done(r.UnchangedJobs([]))
         else:
             self.core.finish(reservation, operation, now_s, deadline_s, done)
 

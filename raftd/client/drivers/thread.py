@@ -123,8 +123,8 @@ class ThreadDriver(Driver):
         replies = self._new_queue()
 
         def ended(reply: object) -> None:
-            replies.put(reply)
             self._stop(self._now_s)  # the caller can be interrupted before it does this
+            replies.put(reply)
 
         try:
             timeout_s = self._invoke(lambda now_s: self._start_close(keeps_jobs, ended))

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -36,6 +37,45 @@ def test_delete_of_a_short_job_waits_for_no_tick(cluster, monkeypatch):
         wait_for(lambda: queue._wake_at_s > queue._now_s + 30 and not queue.core.expects_reply)
         first.delete(wait=False)
         assert observer.wait(first.id, timeout=10).outcome == "done"
+
+
+def delay_method(monkeypatch, queue, name):
+    """Let other threads run before each call of a method. Return a list of the finished calls."""
+    method, calls = getattr(queue, name), []
+
+    def call_late(*arguments):
+        time.sleep(0.05)  # the I/O thread loses its processor
+        calls.append(method(*arguments))
+
+    monkeypatch.setattr(queue, name, call_late)
+    return calls
+
+
+def test_background_delete_is_sent_before_the_program_continues(cluster, monkeypatch):
+    with Client(url(cluster)) as queue:
+        queue.put("sent", "a")
+        job = queue.reserve("sent")
+        flushes = delay_method(monkeypatch, queue, "_flush")
+        job.delete(wait=False)
+        assert flushes
+
+
+def test_client_is_closed_before_its_closing_call_continues(cluster, monkeypatch):
+    """A signal can interrupt the call as soon as the reply has arrived."""
+
+    def invoke(method, *arguments):
+        if method is queue._stop and threading.current_thread() is not queue._thread:
+            raise KeyboardInterrupt
+        return Client._invoke(queue, method, *arguments)
+
+    monkeypatch.setattr("raftd.client.drivers.base.END_TIMEOUT_S", 60)
+    queue = Client(url(cluster))
+    queue.connect()
+    delay_method(monkeypatch, queue, "_stop")
+    monkeypatch.setattr(queue, "_invoke", invoke)
+    with pytest.raises(KeyboardInterrupt):
+        queue.close()
+    assert queue.core.is_closed
 
 
 def test_forked_process_cannot_use_the_client(cluster):
