@@ -162,11 +162,11 @@ def serve(requests: socket.socket) -> list[str]:
         if process:
             for descriptor in files:
                 os.close(descriptor)
-            os.write(status, b"%d" % process)
             os.write(status, b"%d" % os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]))
             os._exit(0)
-        os.close(status)
         os.setsid()
+        os.write(status, b"%d" % os.getpid())  # only now can a test signal the process group
+        os.close(status)
         for number, descriptor in enumerate(files):
             os.dup2(descriptor, number)
             os.close(descriptor)
