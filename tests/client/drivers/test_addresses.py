@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from raftd.client import Unreachable
-from raftd.client.admin_connection import connect_to_any
+from raftd.client.admin_connection import AdminConnection, connect_to_any
 from raftd.client.core import connection, node_choice
 from raftd.client.drivers import asyncio as asyncio_driver
 from raftd.client.drivers import twisted as twisted_driver
@@ -75,9 +75,15 @@ def test_client_gets_past_the_first_address(port, resolver, monkeypatch, make, f
 
 
 @pytest.mark.parametrize("first", [REFUSING, FROZEN, SILENT])
-def test_command_gets_past_the_first_address(port, resolver, first):
+def test_command_gets_past_the_first_address(port, resolver, monkeypatch, first):
+    def connect(address, timeout_s, tls, credentials, ip):
+        """Shorten only the timeout that must expire, because each address has one attempt."""
+        assert timeout_s == 10
+        return AdminConnection(address, 0.1 if ip == first else timeout_s, tls, credentials, ip)
+
+    monkeypatch.setattr("raftd.client.admin_connection.AdminConnection", connect)
     resolver.ips = [first, HEALTHY]
-    with connect_to_any([(NAME, port)], 0.5) as admin:
+    with connect_to_any([(NAME, port)], 10) as admin:
         assert admin.address == (NAME, port)
 
 
