@@ -121,15 +121,16 @@ def test_grace_period_does_not_limit_the_last_job_of_a_process(function, queue, 
 
 
 def test_replacement_uses_the_idle_threads_of_a_retiring_process(function, queue, workers):
-    queue.put_many(workers.tube, ["wait long", "a", "b", "wait c", "wait d", "wait e"])
+    ids = queue.put_many(workers.tube, ["wait long", "a", "b", "wait c", "wait d", "wait e"])
     process = workers.start(function, "--max-jobs", "3", "--threads", "2")
     workers.wait_for("begun wait c")
+    wait_for(lambda: are_deleted(queue, *ids[1:3]), 20, "the short jobs are deleted")
     assert queue.stats(workers.tube).reserved == 2
     workers.note("go long")
     workers.wait_for("begun wait d")
     assert queue.stats(workers.tube).reserved == 2
     assert list(Counter(list_pids(workers)).values()) == [3, 2]
-    workers.note("go c\ngo d")
+    workers.note("go c\ngo d\ngo e")  # the last job can start before the signal arrives
     assert workers.stop(process)[0] == 0
 
 
