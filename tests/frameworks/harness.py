@@ -8,12 +8,14 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
+from unittest.mock import patch
 
 from raftd.client import Client
 from raftd.client.brokers.follow_ups import mark_broker_puts
 from raftd.client.brokers.support import shared_client
 from raftd.client.calls.puts import mark_puts
 from raftd.client.core.core import Core
+from raftd.client.core.reservations import Reservation
 from raftd.jobs.capacity.allowances import MIN_TUBE_ALLOWANCE
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire import client as w
@@ -115,6 +117,11 @@ def evict_values(monkeypatch):
             read(core, create_request, now_s, deadline_s, done)
 
     monkeypatch.setattr(Core, "read", answer)
+
+
+def suspend_expiry():
+    """Return a context in which the clients in this process pass on jobs that have expired."""
+    return patch.object(Reservation, "has_expired", return_value=False)
 
 
 def use_up_allowance(client, tube):

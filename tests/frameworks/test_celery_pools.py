@@ -205,6 +205,7 @@ def test_prefetched_task_does_not_start_after_its_time_to_live(worker, pool, ack
     worker.queue.set_policy("celery", policy)
     worker.send("late")
     worker.wait_for_text("worker.log", "received", 2)
+    worker.queue.set_policy("celery", policy | {"ttl_s": 600})  # for the next task
     time.sleep(policy["ttl_s"])
     (worker.directory / "first").touch()
     worker.send("next")

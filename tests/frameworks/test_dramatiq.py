@@ -18,7 +18,7 @@ from raftd.client import Refused, TooLarge  # noqa: E402
 from raftd.dramatiq import RaftdBroker, RaftdResultBackend  # noqa: E402
 from raftd.testing.local_cluster import wait_for  # noqa: E402
 from tests.client.harness import SHORT_TIME_LIMIT, wait_for_states  # noqa: E402
-from tests.frameworks.harness import use_up_allowance  # noqa: E402
+from tests.frameworks.harness import suspend_expiry, use_up_allowance  # noqa: E402
 
 WAIT_MS = 10_000
 
@@ -333,8 +333,9 @@ def test_prefetched_message_does_not_start_after_its_time_to_live(broker, raftd)
     try:
         actor.send("first")
         wait_for(lambda: started)
-        id = raftd.put("perishable", actor.message("late").encode(), ttl=0.3)
-        wait_for(worker.work_queue.qsize)
+        with suspend_expiry():
+            id = raftd.put("perishable", actor.message("late").encode(), ttl=0.3)
+            wait_for(worker.work_queue.qsize)
         time.sleep(0.3)  # the time to live
         may_return.set()
         assert (raftd.wait(id, 10).outcome, started) == ("expired", ["first"])

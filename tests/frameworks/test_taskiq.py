@@ -20,6 +20,7 @@ from taskiq.receiver import Receiver
 from raftd.taskiq import RaftdBroker, RaftdResultBackend
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import SHORT_TIME_LIMIT, url, wait_for_states
+from tests.frameworks.harness import suspend_expiry
 
 
 def test_tasks_run_after_their_delay_and_are_acknowledged(node_url, raftd):
@@ -347,7 +348,6 @@ def test_retry_has_no_time_to_live(node_url, raftd):
 
 def test_prefetched_task_does_not_start_after_its_time_to_live(node_url, raftd):
     broker, started = RaftdBroker(node_url, tube="taskiq-perishable"), []
-    raftd.set_policy("taskiq-perishable", {"ttl_s": 0.5})
 
     @broker.task
     async def work(name):
@@ -355,8 +355,13 @@ def test_prefetched_task_does_not_start_after_its_time_to_live(node_url, raftd):
 
     async def run():
         messages, receiver = broker.listen(), Receiver(broker, max_async_tasks=1)
-        await work.kiq("late")
-        late = await anext(messages)
+        await work.kiq("first")  # with a subscription, the next job cannot expire in its tube
+        await asyncio.create_task(receiver.callback(await anext(messages)))
+        raftd.set_policy("taskiq-perishable", {"ttl_s": 0.5})
+        with suspend_expiry():
+            await work.kiq("late")
+            late = await anext(messages)
+        raftd.set_policy("taskiq-perishable", {"ttl_s": 600})  # for the next job
         id = late.attempt._job.id
         await asyncio.sleep(0.5)  # the time to live
         await asyncio.wait([asyncio.create_task(receiver.callback(late))])
@@ -365,4 +370,4 @@ def test_prefetched_task_does_not_start_after_its_time_to_live(node_url, raftd):
         await broker.shutdown()
         return id
 
-    assert (raftd.wait(asyncio.run(run()), 10).outcome, started) == ("expired", ["next"])
+    assert (raftd.wait(asyncio.run(run()), 10).outcome, started) == ("expired", ["first", "next"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 
 import pytest
@@ -199,11 +200,14 @@ def test_django_worker_prefetches(queue, workers):
     assert (worker.returncode, queue.stats(workers.tube).reserved) == (0, 0)
 
 
-def test_prefetched_job_does_not_start_after_its_time_to_live(function, queue, workers):
-    workers.start(function, "--prefetch", "3")
-    wait_for(lambda: count_workers(queue, workers) == 1, 30, "the worker has subscribed")
-    slow = queue.put(workers.tube, "1.5")
-    late = queue.put(workers.tube, SHORT, ttl=0.5)
-    last = queue.put(workers.tube, SHORT)
-    assert [queue.wait(id, 30).outcome for id in (late, last)] == ["expired", "done"]
-    assert [id for id, _, _ in read_starts(workers)] == [slow, last]
+@pytest.mark.parametrize("name", ["work", "work_async"])
+def test_prefetched_job_does_not_start_after_its_time_to_live(name, queue, workers):
+    queue.put(workers.tube, "wait slow")
+    workers.start(f"tasks:{name}", "--prefetch", "3")
+    workers.wait_for("begun wait slow")
+    late = queue.put(workers.tube, "late", ttl=0.5)
+    last = queue.put(workers.tube, "last")
+    assert queue.wait(late, 30).outcome == "expired"
+    workers.note("go slow")
+    assert queue.wait(last, 30).outcome == "done"
+    assert re.findall("begun (.*)", workers.notes()) == ["wait slow", "last"]
