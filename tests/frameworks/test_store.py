@@ -130,7 +130,7 @@ def test_reader_polls_if_the_cluster_cannot_wait_for_values(store, raftd, monkey
         patch.object(Core, "read", autospec=True, side_effect=Core.read) as read,
     ):
         assert store.wait("a", 0.3) is None
-        assert 2 <= read.call_count <= 4
+        assert read.call_count <= 4  # the first read can take all of the time
         read.reset_mock()
         waited = pool.submit(store.wait, "a", WAIT_S)
         wait_for(lambda: read.call_count >= 2, WAIT_S)
