@@ -14,7 +14,10 @@ from tests.client.harness import url
 
 @pytest.fixture
 def raftd(cluster, monkeypatch, tmp_path):
-    """Return a function that runs a command in this process, and checks its exit status."""
+    """Return a function that runs a command in this process, and checks its exit status.
+
+    If the expected status is None, any status is accepted.
+    """
     monkeypatch.setenv("RAFTD_URL", url(cluster))
     monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
     monkeypatch.chdir(tmp_path)
@@ -22,7 +25,7 @@ def raftd(cluster, monkeypatch, tmp_path):
     def raftd(command, status=0):
         # With `color`, click does not remove escape sequences.
         result = CliRunner().invoke(main, shlex.split(command), catch_exceptions=False, color=True)
-        assert result.exit_code == status, result.output
+        assert status in (None, result.exit_code), result.output
         return result
 
     return raftd

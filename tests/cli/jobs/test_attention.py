@@ -8,7 +8,7 @@ import time
 import pytest
 
 from raftd.client import Client
-from raftd.testing.local_cluster import LocalCluster, free_ports
+from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
 from tests.client.harness import url
 
 MAX_WAIT_S = 0.05
@@ -23,11 +23,16 @@ def stall(queue, tube):
     return id
 
 
+def wait_for_line(raftd, command, text):
+    """Wait until a command shows a symptom. A node can lag, and limits the CPU time of scans."""
+    wait_for(lambda: text in raftd(command, None).stdout, description=repr(text))
+
+
 def test_exit_status_follows_the_worst_symptom(raftd, queue, tube):
     assert raftd("attention").output == ""
     queue.set_policy(tube, {"max_jobs": 1, "max_wait_s": 600})
     id = queue.put(tube, "x")
-    time.sleep(4 * MAX_WAIT_S)  # a node limits the CPU time of its scans
+    wait_for_line(raftd, "attention", tube)
     assert raftd("attention", 1).stdout.startswith(f"WARNING tube {tube}: The tube is full")
     queue.delete(id)
     id = stall(queue, tube)
@@ -67,6 +72,8 @@ def test_list_survives_the_leader_and_reports_a_lost_quorum(raftd, tmp_path):
             stall(queue, "mail")
         cluster.kill(leader)
         successor = cluster.leader()
+        for node in cluster.running:
+            wait_for_line(raftd, f"attention --url {url(cluster, node)}", "tube mail")
         down, stalled = raftd(command, 2).stdout.splitlines()
         assert down == f"CRITICAL node {leader}: The node is down or unreachable."
         assert stalled.endswith("The tube is paused.")
