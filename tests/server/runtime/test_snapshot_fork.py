@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import select
 import subprocess
 import sys
 import time
@@ -14,8 +15,11 @@ import pytest
 import pytest_twisted
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
+from twisted.internet.testing import MemoryReactorClock
+from twisted.python.failure import Failure
 
 from raftd.server.runtime.snapshot_fork import ForkSnapshotWriter
+from raftd.testing.local_cluster import wait_for
 
 
 def write(copier: ForkSnapshotWriter, path: str, parts) -> Deferred[object]:
@@ -116,19 +120,41 @@ def test_child_is_first_to_be_killed_when_memory_runs_out(tmp_path):
     assert score.read_bytes() == before
 
 
-@pytest_twisted.inlineCallbacks
-def test_computation_returns_its_last_result_although_it_outlasts_the_stall_timeout():
+def test_computation_returns_its_last_result_although_it_outlasts_the_stall_timeout(tmp_path):
+    steps = [tmp_path / name for name in "abc"]
+
     def work() -> Iterator[bytes]:
-        for _ in range(10):
-            time.sleep(0.2)  # a large state
+        for step in steps:
             yield b""
+            wait_for(step.exists)
         yield b"\n.digest"
 
+    clock, results = MemoryReactorClock(), []
+    ForkSnapshotWriter(clock, stall_s=1).compute(work, results.append)
+    (pipe,) = clock.getReaders()
+    for step in steps:
+        read_when_ready(pipe)
+        clock.advance(1)
+        step.touch()
+    while not (reason := read_when_ready(pipe)):
+        continue
+    pipe.connectionLost(Failure(reason))
+    assert results == [b"\n.digest"]
+
+
+def read_when_ready(pipe):
+    """Read from the child as a reactor does. Return the reason if the pipe is closed."""
+    poll = select.poll()
+    poll.register(pipe)
+    assert poll.poll(20_000)
+    return pipe.doRead()
+
+
+@pytest_twisted.inlineCallbacks
+def test_computation_that_fails_has_no_result():
     def fail() -> Iterator[bytes]:
         raise MemoryError
 
-    forker = ForkSnapshotWriter(reactor, stall_s=1.5)
-    for function, expected in ((work, b"\n.digest"), (fail, None)):
-        done: Deferred[object] = Deferred()
-        forker.compute(function, done.callback)
-        assert (yield done.addTimeout(20, reactor)) == expected
+    done: Deferred[object] = Deferred()
+    ForkSnapshotWriter(reactor).compute(fail, done.callback)
+    assert (yield done.addTimeout(20, reactor)) is None
