@@ -50,6 +50,8 @@ class Server:
         self.tls = tls
         self.connections: dict[int, LineClient] = {}
         self.ids: list[int] = []
+        #: The connection for `clean_up`. It stays open, because a later test would see it close.
+        self.cleaner: LineClient | None = None
 
     def connect(self) -> LineClient:
         return LineClient(self.port, tls=self.tls)
@@ -170,7 +172,11 @@ def running_servers(request, tmp_path_factory):
         stack.callback(beanstalkd.kill)
         raftd = start_raftd(request.param, tmp_path_factory.mktemp("oracle"), stack)
         wait_for(lambda: try_connect(port), description="beanstalkd").close()
-        yield Server(port), raftd
+        servers = Server(port), raftd
+        yield servers
+        for server in servers:
+            if server.cleaner is not None:
+                server.cleaner.close()
 
 
 def request_both(servers, number: int, text: bytes) -> bytes:
@@ -184,27 +190,33 @@ def clean_up(servers) -> None:
     """Delete the jobs of the stream and close all connections."""
     for server in servers:
         server.close()
+        cleaner = server.cleaner = server.cleaner or server.connect()
+        assert cleaner.ask(b"use default") == b"USING default"
         wait_for(
-            lambda server=server: _get_stats(server)["current-connections"] == "1",
+            lambda cleaner=cleaner: _count_connections(cleaner) == 1,
             description="the end of the connections",
         )
-        cleaner = server.connect()
         for id in server.ids:
             cleaner.ask(b"delete %d" % id)
-        cleaner.close()
         server.ids.clear()
-        stats = _get_stats(server)
+        stats = cleaner.stats()
         assert [
             stats[f"current-jobs-{state}"] for state in ("ready", "reserved", "delayed", "buried")
         ] == ["0"] * 4
 
 
-def _get_stats(server: Server) -> dict[str, str]:
-    client = server.connect()
-    try:
-        return client.stats()
-    finally:
-        client.close()
+def _count_connections(client: LineClient) -> int:
+    """Count the connections to all nodes. `stats` shows only the client's node, which can lag."""
+    tubes = re.findall(rb"(?m)^- (.*)", _read_document(client, b"list-tubes"))
+    stats = b"".join(_read_document(client, b"stats-tube " + tube) for tube in tubes)
+    return sum(map(int, re.findall(rb"current-using: (\d+)", stats)))
+
+
+def _read_document(client: LineClient, command: bytes) -> bytes:
+    """Return the YAML in the reply to a command, or nothing if its subject does not exist."""
+    if (reply := client.ask(command)) == b"NOT_FOUND":
+        return b""
+    return client.read_body(int(reply.removeprefix(b"OK ")))
 
 
 # -- fixed streams -----------------------------------------------------------------------------
@@ -426,9 +438,7 @@ def test_waiting_reserve_gets_the_same_replies(servers):
 
 
 def _get_tube_stats(client: LineClient) -> bytes:
-    word, size = client.ask(b"stats-tube default").split()
-    assert word == b"OK"
-    return client.read_body(int(size))
+    return _read_document(client, b"stats-tube default")
 
 
 @pytest.mark.parametrize("has_alert", [True, False])
@@ -457,7 +467,7 @@ def test_commands_of_clients_that_close_without_reading_take_effect(servers, has
             assert client.ask(b"release %d 1 0" % id) == b"RELEASED"
             server.send_and_close(b"delete %d\r\n" % id, has_alert, reads=False)
             wait_for(
-                lambda server=server: _get_stats(server)["current-jobs-ready"] == "0",
+                lambda client=client: b"current-jobs-ready: 0" in _get_tube_stats(client),
                 description="the deletion",
             )
 
@@ -466,6 +476,7 @@ def test_stats_have_the_same_keys_and_counts(servers):
     keys, values = [], []
     for server in servers:
         client = server.connect()
+        client.ask(b"peek 999999999")  # a linearizable read, in case the client's node lags
         before = client.stats()
         for line in (
             b"use x",
