@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import shutil
-import time
 
 import pytest
 
 from raftd.client import Client, Unreachable
 from tests.backups.harness import invoke
-from tests.processes.harness import ProcessCluster
+from tests.processes.skewed_cluster import SkewedCluster
 
 kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
 
-PERIOD_S = 4
+#: Less than the time by which the clock of a skewed node is ahead.
+PERIOD_S = 60
 
 
 @pytest.mark.load
@@ -26,7 +26,7 @@ def test_no_job_is_lost_after_a_restore(tmp_path, command):
         result = invoke(*arguments, "--config", cluster.config)
         assert result.exit_code == 0, result.output
 
-    with ProcessCluster(tmp_path, 1) as cluster:
+    with SkewedCluster(tmp_path, 1) as cluster:
         cluster.leader()
         url = "raftd://{}:{}".format(*cluster.address(1, "client"))
         with Client(url) as client:
@@ -46,7 +46,7 @@ def test_no_job_is_lost_after_a_restore(tmp_path, command):
             else:
                 (tmp_path / "survivor").rename(data)
                 run("recover", "--new-cluster")
-            time.sleep(PERIOD_S)
+            cluster.skewed_node = 1  # the outage is longer than the periods
             cluster.start(1)
             producer.publish("new", routing_key="order.new", declare=[queue])
             assert connection.transport.raftd.session == session  # the number is issued again
