@@ -12,7 +12,6 @@ import logging
 import os
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial, wraps
 from math import inf
 from time import monotonic
@@ -63,7 +62,7 @@ with check_imports("taskiq"):
         TaskiqResult,
     )
     from taskiq.depends.progress_tracker import TaskProgress
-    from taskiq.exceptions import NoResultError, ResultGetError
+    from taskiq.exceptions import NoResultError, ResultGetError, TaskiqResultTimeoutError
 
 log = logging.getLogger("raftd.taskiq")
 
@@ -77,8 +76,6 @@ _ClientKey = tuple[int, asyncio.AbstractEventLoop]
 _finishing: set[asyncio.Task[None]] = set()
 #: The unit in seconds to which Taskiq rounds the execution time of a task.
 _TIME_UNIT_S = 0.01
-#: Seconds for which `is_result_ready` waits for a result. Only `wait_result` sets them.
-_check_wait_s = ContextVar("raftd_check_wait_s", default=0.0)
 _early_ack_warning = EarlyAckWarning("use the acknowledgement type when_saved")
 
 
@@ -359,14 +356,10 @@ def _wait_at_node(wait_result: Any) -> Any:
     """
 
     @wraps(wait_result)
-    async def wait(task: Any, check_interval: float = 0.2, *arguments: Any, **options: Any) -> Any:
-        if not isinstance(task.result_backend, RaftdResultBackend):
-            return await wait_result(task, check_interval, *arguments, **options)
-        previous = _check_wait_s.set(check_interval)
-        try:
-            return await wait_result(task, 0, *arguments, **options)
-        finally:
-            _check_wait_s.reset(previous)
+    async def wait(task: Any, *arguments: Any, **options: Any) -> Any:
+        if isinstance(task.result_backend, RaftdResultBackend):
+            return await task.result_backend._wait_result(task, *arguments, **options)
+        return await wait_result(task, *arguments, **options)
 
     return wait
 
@@ -404,12 +397,9 @@ class RaftdResultBackend(AsyncResultBackend):
     async def is_result_ready(self, task_id: str) -> bool:
         """Return whether a task has ended, even if its result was evicted."""
         try:
-            if await self._find_result(task_id) is not None:
-                return True
+            return await self._find_result(task_id) is not None
         except ResultGone:
             return True
-        wait_s = _check_wait_s.get()
-        return wait_s > 0 and await (await self._open_store()).wait(f"result {task_id}", wait_s)
 
     async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[Any]:
         """Return the result of a task. Raises ResultGetError if it is not stored.
@@ -437,6 +427,29 @@ class RaftdResultBackend(AsyncResultBackend):
     async def get_progress(self, task_id: str) -> TaskProgress[Any] | None:
         data = await (await self._open_store()).get(f"progress {task_id}")
         return None if data is None else TaskProgress.model_validate_json(data)
+
+    async def _wait_result(
+        self, task: Any, check_interval: float = 0.2, timeout: float = -1, with_logs: bool = False
+    ) -> Any:
+        """Check a task as Taskiq's `wait_result` does, but end a pause when the result is stored.
+
+        All pauses share one wait, because a cancelled wait still counts toward the node's limit.
+        """
+        began_s, stored = monotonic(), None
+        try:
+            while not await task.is_ready():
+                if 0 < timeout < monotonic() - began_s:
+                    raise TaskiqResultTimeoutError(timeout=timeout)
+                if stored is None:
+                    store = await self._open_store()
+                    stored = asyncio.create_task(store.wait(f"result {task.task_id}"))
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(asyncio.shield(stored), check_interval)
+                    break
+        finally:
+            if stored is not None:
+                stored.cancel()
+        return await task.get_result(with_logs=with_logs)
 
     async def _find_result(self, task_id: str) -> bytes | Ending | None:
         store, key = await self._open_store(), f"result {task_id}"

@@ -12,6 +12,7 @@ import pytest
 
 from raftd.client import Client
 from raftd.client.brokers import batches, result_store
+from raftd.client.core import waits
 from tests.round_trips.harness import SimAsyncClient, SimClient, SimLoop
 
 
@@ -104,15 +105,27 @@ def test_dramatiq(world, client):
     consumer.close()
 
 
-def test_taskiq(world, monkeypatch):
+@pytest.fixture
+def taskiq(world, monkeypatch):
+    """Raftd's module for Taskiq, with simulated clients."""
     pytest.importorskip("taskiq", reason="requires Taskiq: pip install 'raftd[taskiq]'")
-    from taskiq.exceptions import TaskiqResultTimeoutError
-    from taskiq.receiver import Receiver
-
     from raftd import taskiq
 
     monkeypatch.setattr(taskiq, "AsyncClient", partial(SimAsyncClient, world))
     monkeypatch.setattr(taskiq, "monotonic", world.scheduler.seconds)
+    monkeypatch.setattr("taskiq.task.time", world.scheduler.seconds)
+    return taskiq
+
+
+def run_async(world, main):
+    with asyncio.Runner(loop_factory=partial(SimLoop, world)) as runner:
+        runner.run(main())
+
+
+def test_taskiq(world, taskiq):
+    from taskiq.exceptions import TaskiqResultTimeoutError
+    from taskiq.receiver import Receiver
+
     backend = taskiq.RaftdResultBackend(world.url)
     broker = taskiq.RaftdBroker(world.url).with_result_backend(backend)
 
@@ -142,5 +155,32 @@ def test_taskiq(world, monkeypatch):
             world.run_until(lambda: not worker.core.expects_reply)
         assert (await asyncio.wait_for(result, 0.005)).return_value == 1
 
-    with asyncio.Runner(loop_factory=partial(SimLoop, world)) as runner:
-        runner.run(main())
+    run_async(world, main)
+
+
+def test_checks_of_taskiq_do_not_use_up_the_waits_of_the_connection(world, taskiq, monkeypatch):
+    monkeypatch.setattr(waits, "_MAX_HELD", 2)
+    backend = taskiq.RaftdResultBackend(world.url)
+
+    async def main():
+        result = asyncio.create_task(taskiq.AsyncTaskiqTask("id", backend).wait_result(0.2))
+        await asyncio.sleep(0.75)
+        stored = taskiq.TaskiqResult(is_err=False, return_value=1, execution_time=0)
+        await backend.set_result("id", stored)
+        assert (await asyncio.wait_for(result, 0.005)).return_value == 1
+
+    run_async(world, main)
+
+
+def test_taskiq_checks_a_task_again_before_it_times_out(world, taskiq, client):
+    backend = taskiq.RaftdResultBackend(world.url)
+    broker = taskiq.RaftdBroker(world.url).with_result_backend(backend)
+
+    async def main():
+        sent = await broker.register_task(echo, "echo").kiq(1)
+        result = asyncio.create_task(sent.wait_result(check_interval=0.5, timeout=0.4))
+        await asyncio.sleep(0.1)
+        client.cancel(client.peek_next("taskiq").id)
+        assert "was cancelled" in str((await result).error)
+
+    run_async(world, main)

@@ -379,13 +379,11 @@ class AsyncResultStore:
     async def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
         return await self._client._call(_read(self._tube, key, raise_if_evicted))
 
-    async def wait(self, key: str, timeout: float) -> bool:
-        """Return True as soon as the key has a value, or False after `timeout`."""
-        until_s = monotonic() + timeout
+    async def wait(self, key: str) -> None:
+        """Return as soon as the key has a value. Only the caller's own reads report problems."""
         call = value_calls.wait_for_value(self._tube, to_unique(key))
-        with suppress(TimeoutError, RaftdError):  # the caller's next read reports any problem
-            async with asyncio.timeout(timeout):
+        while True:
+            with suppress(RaftdError):
                 if await self._client._call(call):
-                    return True
-        await asyncio.sleep(until_s - monotonic())  # an old cluster rejects the wait
-        return False
+                    return
+            await asyncio.sleep(_POLL_S)  # an old cluster rejects the wait
