@@ -228,13 +228,22 @@ class Gateway:
         if session.number in self.sessions:
             self._sessions_with_commands[session] = None
 
+    @property
+    def is_stopping(self) -> bool:
+        """Whether `release_sessions` has been called."""
+        return self._on_released is not None
+
     def release_sessions(self, on_released: Callable[[], object]) -> None:
         """Release all connections' jobs for a graceful shutdown, and stop sending commands.
 
-        `on_released` is called when the release has been applied.
+        Sessions that are leaving keep their jobs. `on_released` is called when the release has been
+        applied.
         """
         self._on_released = on_released
         self._sessions_with_commands.clear()
+        for session in list(self.sessions.values()):
+            if isinstance(session, OrderedChannel) and session.is_leaving:
+                session.leave()
         self.submit_postponed()
         self._own_commands.append(ReleaseSessions(0))
 

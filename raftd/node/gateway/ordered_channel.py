@@ -276,6 +276,8 @@ class OrderedChannel(CommandQueue):
         self._is_paused = False
         #: The gateway's `read_rounds` when input last arrived, if the connection buffers its input.
         self.rounds_before_input: int | None = None
+        #: Whether the client may have its jobs already, so that `leave` is expected.
+        self.is_leaving = False
 
     def submit(self, command: Command, done: Done) -> None:
         """Submit a command to the log. `done` receives its reply.

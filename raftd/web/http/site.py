@@ -451,10 +451,11 @@ class SiteConnection(http.HTTPChannel):
             self.call.on_login_ended()
 
     def when_sent(self, on_sent: Callable[[bool], None]) -> None:
-        """See `HttpRequest.when_sent`. The first check is in the next iteration, because a
-        disconnect may not have been detected yet."""
+        """See `HttpRequest.when_sent`. The first check follows the next poll, which detects a
+        disconnect and writes the reply."""
         self._is_cut_off = self._is_cut_off or self._unsent_at_close is not None
-        self.callLater(0, partial(self._check_sent, on_sent, unsent(self.transport), 0.0))
+        check = partial(self._check_sent, on_sent, unsent(self.transport), 0.0)
+        self.callLater(0, partial(self.callLater, 0, check))  # one timer can precede that poll
 
     @property
     def _unsent_at_close(self) -> int | None:

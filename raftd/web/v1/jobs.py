@@ -32,7 +32,7 @@ from raftd.schema import replies as r
 from raftd.schema.users import Right
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange, has_missed
-from raftd.web.http.problems import Rejected
+from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
@@ -240,7 +240,10 @@ class JobApi(QueueApi):
         with self._exchange(request, options.timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
             exchange.cancel_on_logout()
             found = await self._reserve_batch(request, exchange)
+            if found and self._node.gateway.is_stopping:  # the jobs are about to be released
+                raise Rejected("not-committed", "The node is stopping.", RETRY_SOON)
             exchange.cancel_deadline()
+            exchange.session.is_leaving = True
             sent = wait_for(request.call.when_sent)
             request.call.reply_json(200, Reservations(found))
             del found  # only the encoded reply stays in memory for a slow client
