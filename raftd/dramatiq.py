@@ -275,8 +275,12 @@ class _Message(MessageProxy):
         self._traceback = ""
         self._requests_retry = False
         self._retries = self.options.get("retries")  # before the middleware increments it
-        self._started_s = time.monotonic()
+        self._received_s = self._started_s = time.monotonic()
         self._run_s: float | None = None  # None if the message was skipped
+
+    def __lt__(self, other: _Message) -> bool:
+        """Keep messages of equal priority in order. Dramatiq 1 would start them in any order."""
+        return self._received_s < other._received_s
 
     def start(self) -> None:
         if self.job.expired:

@@ -342,3 +342,27 @@ def test_prefetched_message_does_not_start_after_its_time_to_live(broker, raftd)
     finally:
         may_return.set()
         worker.stop()
+
+
+def test_prefetched_messages_start_in_the_order_of_their_delivery(broker):
+    """The cluster relies on this order to count a crash against the running message."""
+    started, may_return = [], threading.Event()
+
+    def work(number):
+        started.append(number)
+        may_return.wait(60)
+
+    actor = dramatiq.actor(work, broker=broker, queue_name="in-order")
+    worker = dramatiq.Worker(broker, worker_timeout=100, worker_threads=1)
+    worker.queue_prefetch = 5
+    worker.start()
+    try:
+        for number in range(5):
+            actor.send(number)
+        wait_for(lambda: started and worker.work_queue.qsize() == 4)
+        may_return.set()
+        broker.join("in-order", timeout=WAIT_MS)
+        assert started == [0, 1, 2, 3, 4]
+    finally:
+        may_return.set()
+        worker.stop()
