@@ -112,9 +112,9 @@ class PauseTube(_Command, frozen=True, tag=13):
 class CloseSession(_Command, frozen=True, tag=14):
     """End the session of a closed connection, and requeue its jobs.
 
-    `delivered_token` is the highest token among the jobs that the node has sent completely on this
+    `delivered_token` is the highest token among the jobs that have reached the client on this
     connection, 0 if there is no such job, or None if it is unknown. A job with a higher token
-    cannot have started.
+    cannot have started, or have caused a crash.
     """
 
     delivered_token: Annotated[int | None, Since(10, is_optional=True)] = None

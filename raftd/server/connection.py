@@ -291,7 +291,7 @@ class ClientConnection(Protocol, ABC):
     def abort(self) -> None:
         """Close the connection immediately, without sending buffered data."""
         self._advance(ConnectionEvent.CLOSE)
-        self._discard_unsent_jobs()
+        self._discard_unsent_jobs(is_client_gone=False)
         self.transport.abortConnection()
 
     # -- Twisted's side -----------------------------------------------------------------------
@@ -323,7 +323,7 @@ class ClientConnection(Protocol, ABC):
             if timer is not None:
                 timer.cancel()
         self._progress_timer = self._reply_timer = None
-        self._discard_unsent_jobs()
+        self._discard_unsent_jobs(is_client_gone=True)  # unless `abort` has already done this
         self.session.close()
         self.node.wake()
 
@@ -359,12 +359,13 @@ class ClientConnection(Protocol, ABC):
 
     def stopProducing(self) -> None:
         """Find the unsent jobs while the socket still exists. `connectionLost` follows."""
-        self._discard_unsent_jobs()
+        self._discard_unsent_jobs(is_client_gone=True)
 
     def hung_up(self, is_gone: bool) -> None:
         """See `LimitedConnection.hung_up`. Received requests are still executed, but the client no
         longer waits for jobs."""
         if is_gone:
+            self._discard_unsent_jobs(is_client_gone=True)
             self.abort()
         else:
             self.session.stop_waiting()
@@ -493,8 +494,8 @@ class ClientConnection(Protocol, ABC):
             self._log.failure("internal error: closed the connection; the node is still running")
             self.abort()
 
-    def _discard_unsent_jobs(self) -> None:
-        self.session.deliveries.cut_off(self._count_sent_bytes)
+    def _discard_unsent_jobs(self, is_client_gone: bool) -> None:
+        self.session.deliveries.cut_off(self._count_sent_bytes, is_client_gone)
 
     def _count_sent_bytes(self) -> int:
         return self._written - unsent(self.transport) - unsent_in_kernel(self.transport)

@@ -75,8 +75,14 @@ def test_job_does_not_fail_if_its_waiting_worker_has_just_left(wait, close):
     assert (job.activity.reserves, job.state) == (1, JobState.READY)
 
 
-@pytest.mark.parametrize(("sent_bytes", "token"), [(5_000, 500), (4_999, 499), (4_495, 449)])
-def test_the_token_is_that_of_the_last_complete_reply(sent_bytes, token):
+@pytest.mark.parametrize(
+    ("sent_bytes", "is_client_gone", "token"),
+    [
+        *[(5_000, False, 500), (4_999, False, 499), (4_495, False, 449)],
+        *[(5_000, True, 500), (4_991, True, 500), (4_990, True, 499), (4_495, True, 450)],
+    ],
+)
+def test_the_token_is_that_of_the_last_delivered_reply(sent_bytes, is_client_gone, token):
     deliveries = Deliveries()
     for number in range(1, 501):
         deliveries.add(number)
@@ -86,7 +92,7 @@ def test_the_token_is_that_of_the_last_complete_reply(sent_bytes, token):
             deliveries.output.clear()
     deliveries.add(501)
     assert len(deliveries._written) < 300
-    deliveries.cut_off(lambda: sent_bytes)
+    deliveries.cut_off(lambda: sent_bytes, is_client_gone)
     assert deliveries.token == token
 
 

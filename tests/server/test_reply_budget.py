@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
+from itertools import product
 
 import pytest
 from msgspec.structs import replace
@@ -275,13 +276,18 @@ def reset(node, transport):
     transport.connectionLost(Failure(ConnectionLost()))
 
 
-@pytest.mark.parametrize("close", [exceed_budget, reset])
+def reset_while_paused(node, transport):
+    transport.protocol.hung_up(is_gone=True)
+    transport.reactor.advance(0)
+
+
 @pytest.mark.parametrize(
-    ("listener", "states"),
+    ("listener", "close", "states"),
     [
-        ("line", [JobState.BURIED, JobState.READY]),
-        ("client", [JobState.BURIED, JobState.READY]),
-        ("http", [JobState.READY, JobState.READY]),  # both jobs are in one reply
+        *product(["line", "client"], [exceed_budget], [[JobState.BURIED, JobState.READY]]),
+        # The large job may have killed its worker, and would then block the tube.
+        *product(["line", "client"], [reset, reset_while_paused], [[JobState.BURIED] * 2]),
+        *product(["http"], [exceed_budget, reset], [[JobState.READY] * 2]),  # one reply has both
     ],
 )
 def test_only_delivered_jobs_fail_when_the_connection_closes(node, listener, states, close):

@@ -28,8 +28,8 @@ class Deliveries:
         self.output: list[bytes] = []
         #: For each reply that has raised `token`: its index in `output`, and the previous token.
         self.unwritten: list[tuple[int, int]] = []
-        #: Likewise, with the position of the reply's end among all written bytes.
-        self._written: list[tuple[int, int]] = []
+        #: Likewise, with the positions of the reply's start and end among all written bytes.
+        self._written: list[tuple[int, int, int]] = []
         self._prune_at = _PRUNE_INTERVAL
 
     def add(self, token: int) -> None:
@@ -43,17 +43,23 @@ class Deliveries:
         if len(self._written) >= self._prune_at:
             self._forget_sent(count_sent_bytes())
         ends = list(accumulate(map(len, self.output), initial=position))
-        self._written += [(ends[index + 1], token) for index, token in self.unwritten]
+        self._written += [(ends[index], ends[index + 1], token) for index, token in self.unwritten]
         self.unwritten.clear()
 
-    def cut_off(self, count_sent_bytes: Callable[[], int]) -> None:
-        """Record that all unsent output is discarded."""
+    def cut_off(self, count_sent_bytes: Callable[[], int], is_client_gone: bool) -> None:
+        """Record that all unsent output is discarded.
+
+        If the client has left in the middle of a reply, that reply counts as delivered. A job that
+        kills each worker while it is being read would otherwise block its tube.
+        """
         if self._written:
-            self._forget_sent(count_sent_bytes())
+            self._forget_sent(sent_bytes := count_sent_bytes())
+            if is_client_gone:
+                self._written = [reply for reply in self._written if reply[0] >= sent_bytes]
         if unsent := self._written or self.unwritten:
-            _, self.token = unsent[0]
+            self.token = unsent[0][-1]
         self._written, self.unwritten, self.is_open = [], [], False
 
     def _forget_sent(self, sent_bytes: int) -> None:
-        self._written = [reply for reply in self._written if reply[0] > sent_bytes]
+        self._written = [reply for reply in self._written if reply[1] > sent_bytes]
         self._prune_at = 2 * len(self._written) + _PRUNE_INTERVAL
