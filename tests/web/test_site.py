@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import weakref
 
 import pytest
@@ -13,6 +14,7 @@ from raftd.raft.membership import Membership
 from raftd.raft.messages import Configuration
 from raftd.web.dashboard.static import DashboardFiles
 from raftd.web.http.site import HTTP_IDLE_S
+from raftd.web.topics import Topics
 from tests.server.harness import Listeners, make_users
 
 
@@ -205,6 +207,25 @@ def test_body_with_a_content_coding_is_rejected(coding, status):
     reply = listeners.http().connect().send(head.encode() + b"\x1f\x8b\x08", 100)
     assert int(reply.split()[1]) == status
     assert len(listeners.cluster[1].machine.jobs) == (status == 201)
+
+
+@pytest.mark.parametrize(
+    ("coding", "body", "status"),
+    [("UTF-8", b'{"topic": "t"}', 200), ("gzip", b"\x1f\x8b\x08", 400)],
+    ids=["charset", "gzip"],
+)
+def test_json_body_is_parsed_regardless_of_its_content_coding(coding, body, status):
+    listeners = Listeners(1)
+    http, cluster = listeners.http(), listeners.cluster
+    topics = Topics(cluster[1], cluster.scheduler, listeners.context[1], False, lambda node: None)
+    http.site.handler = topics.handles
+    head = (
+        "PUT /topic HTTP/1.1\r\nHost: a\r\n"
+        f"Content-Encoding: {coding}\r\nContent-Length: {len(body)}\r\n\r\n"
+    )
+    reply = http.connect().send(head.encode() + body, 100)
+    assert int(reply.split()[1]) == status
+    assert json.loads(reply.partition(b"\r\n\r\n")[2]) == {"success": status == 200}
 
 
 def test_event_stream_disables_the_buffering_of_proxies(http):

@@ -92,12 +92,6 @@ class HttpRequest:
         return self._headers.get(name.lower())
 
     @property
-    def has_encoded_body(self) -> bool:
-        """Whether the body has a content coding, such as gzip."""
-        coding = self._headers.get("content-encoding")
-        return bool(coding and self.body and coding.lower() != "identity")
-
-    @property
     def is_cross_site(self) -> bool:
         """Whether this is a cross-site request."""
         return self._may_be_browser and is_cross_site(
@@ -364,9 +358,6 @@ class SiteConnection(http.HTTPChannel):
         hosts = len(self.requests[0].requestHeaders.getRawHeaders(b"Host", ()))
         if hosts > 1 or (not hosts and self.version == _HTTP_1_1):
             self.call.problem("bad-request", "the request must have exactly one Host header")
-        elif self.call.has_encoded_body:
-            detail = "Content-Encoding: send the body without compression"
-            self.call.problem("unsupported-media-type", detail, {"Accept-Encoding": "identity"})
         else:
             Deferred.fromCoroutine(respond(self.call, self.site.handler))
 
