@@ -103,7 +103,7 @@ class Bury(Failure):
 
 class Retry(Failure):
     """A failed attempt. Without `delay_s`, the tube's backoff or the default backoff applies.
-    With `unless_backoff`, the tube's backoff overrides `delay_s`."""
+    The tube's backoff overrides a `delay_s` of 0, and with `unless_backoff` any `delay_s`."""
 
     delay_s: s.Delay | None = None
     unless_backoff: bool = False
