@@ -14,6 +14,7 @@ from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import unique_keys
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
+from raftd.jobs.workflows import groups
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.levels import ADMISSION_LEVEL, QUOTA_CHARGES_LEVEL
@@ -69,11 +70,12 @@ def _replace(
     if rejection := admission.admit_put(queue, session, cost, put.is_follow_up):
         return rejection
     is_waiting = old.is_waiting
-    reservations.dequeue(queue, old)
-    placement.remove(queue, old, Departure.REPLACED)
     job = placement.to_job(old.id, tube, new, new.body, old.created_ms)
     rows = queue.side_tables.to_rows(put)
-    placement.place(queue, job, JobEventKind.REPLACED, session.key, put, rows, is_waiting)
+    with groups.keep_turn(queue, old, put.group):
+        reservations.dequeue(queue, old)
+        placement.remove(queue, old, Departure.REPLACED)
+        placement.place(queue, job, JobEventKind.REPLACED, session.key, put, rows, is_waiting)
     return r.InsertedMany(job.id, 1, True)
 
 

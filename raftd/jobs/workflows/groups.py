@@ -7,6 +7,9 @@ of each group is indexed for dispatching, so the length of one group does not af
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
@@ -14,7 +17,7 @@ from raftd.jobs.model.group_data import LARGE_GROUP_JOBS, Group, GroupRules, Mem
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import Queue
-from raftd.schema.levels import WORKFLOW_ENDINGS_LEVEL
+from raftd.schema.levels import DEPARTURES_LEVEL, WORKFLOW_ENDINGS_LEVEL
 
 #: The position of a job that returns to the group that it held, or is put back.
 _FRONT = -1
@@ -129,8 +132,11 @@ def _enter_group(queue: Queue, tube: Tube, name: str) -> Group:
 
 
 def _leave_group(queue: Queue, job: Job, member: Member) -> None:
-    tube, group = job.tube, member.group
     _leave_line(queue, job, member)
+    _uncount_job(queue, job.tube, member.group)
+
+
+def _uncount_job(queue: Queue, tube: Tube, group: Group) -> None:
     if group.jobs == LARGE_GROUP_JOBS:
         del _groups(tube).large[group.name]
     group.jobs -= 1
@@ -183,6 +189,21 @@ def rejoin(queue: Queue, job: Job, name: str) -> None:
         member = queue.workflows.members[job.id]
         member.position = _FRONT
         member.group.line.add((_FRONT, job.id))
+
+
+@contextmanager
+def keep_turn(queue: Queue, job: Job, name: str) -> Iterator[None]:
+    """Keep the group of `job` while a job for the group `name` replaces it, if that is the same.
+
+    A group that is created again goes behind all others, so frequent replacements would starve it.
+    """
+    is_same = name != "" and name == queue.workflows.find_group_name(job.id)
+    if not is_same or queue.level < DEPARTURES_LEVEL:
+        yield
+        return
+    group = _enter_group(queue, job.tube, name)
+    yield
+    _uncount_job(queue, job.tube, group)
 
 
 def restore(queue: Queue, job: Job, name: str, position: int, holds: str) -> None:

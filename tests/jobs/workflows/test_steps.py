@@ -105,6 +105,21 @@ def test_the_postponement_is_limited():
     assert queue.ids() == [1]
 
 
+@pytest.mark.parametrize(("level", "order"), [(9, [1, 4, 2, 5, 3, 6, 7]), (10, [1, 4, 7])])
+def test_replacing_the_only_job_of_a_group_keeps_the_turn_of_the_group(level, order):
+    queue = Flows()
+    queue.machine.level = level
+    queue.add(count=3, group="a")
+    queue.add(count=3, group="b")
+    served = []
+    while 7 not in served:
+        assert queue.send(unique=KEY, group="edited").first == 7
+        served += queue.ids(count=1)
+    assert served == order
+    queue.finish(*range(1, 8))
+    assert queue.is_empty()
+
+
 @pytest.mark.parametrize("end", [o.Delete, o.DeadLetter])
 def test_a_reserved_job_keeps_one_successor_across_retries_at_level_8(end):
     queue = Flows()

@@ -264,6 +264,8 @@ def _put_replacing(
         cost.growth = {}
         if refusal := admit_put(model, key, cost, put.is_follow_up):
             return refusal
+        if queued["group"] == put.group and model.level >= tracking.DEPARTURES_LEVEL:
+            queued["group"] = ""  # the group remains for the new job, and keeps its turn
         model.remove(queued, "replaced")
         job = model.new_job(queued["id"], put, pri, ttr_ms, body)
         job["created"] = queued["created"]
