@@ -34,14 +34,20 @@ _MAX_IDS_PER_MS = 1_000
 _CLOCK_TOLERANCE_MS = 60_000
 
 
-def check_is_replaceable(directory: str) -> None:
-    """Raise CommandRefused if no new directory can be renamed to `directory`."""
+def resolve_target(directory: str) -> str:
+    """Return the path to which a new directory is renamed to replace `directory`.
+
+    Raises CommandRefused if that path cannot be replaced.
+    """
+    if os.path.islink(directory):  # the data belongs on the disk that the link names
+        directory = os.path.realpath(directory)
     if os.path.ismount(directory):
         raise CommandRefused(
             f"{directory} is a mount point, so it cannot be replaced: mount its file system at "
             f"{os.path.dirname(os.path.abspath(directory))}, and keep the node's files in the "
             f"directory {os.path.basename(directory)} on it. Nothing was changed"
         )
+    return directory
 
 
 @contextmanager

@@ -13,8 +13,8 @@ from raftd.backups.data_directory import lock_directory
 from raftd.backups.directory_state import DirectoryState
 from raftd.backups.new_directory import (
     building_directory,
-    check_is_replaceable,
     find_warnings,
+    resolve_target,
     write_file,
     write_state,
 )
@@ -57,7 +57,7 @@ def create_new_cluster(
     be missing. Raises RaftdError or OSError, in which case nothing is changed.
     """
     fs = RealFileSystem()
-    check_is_replaceable(directory)
+    directory = resolve_target(directory)
     suffix = os.urandom(4).hex()
     kept, new = f"{directory}.before-{suffix}", f"{directory}.new-{suffix}"
     with lock_directory(fs, directory), building_directory(new):

@@ -15,9 +15,9 @@ from raftd.backups.backup_file import (
 from raftd.backups.encryption import EncryptedFiles, is_encrypted
 from raftd.backups.new_directory import (
     building_directory,
-    check_is_replaceable,
     find_warnings,
     replace_tokens,
+    resolve_target,
     write_file,
     write_state,
 )
@@ -54,9 +54,7 @@ def restore(
     fs = RealFileSystem()
     if not os.path.isfile(path):
         raise CommandRefused(f"{path} does not exist")
-    if os.path.islink(directory):  # the data belongs on the disk that the link names
-        directory = os.path.realpath(directory)
-    check_is_replaceable(directory)
+    directory = resolve_target(directory)
     if os.path.lexists(directory) and (not os.path.isdir(directory) or os.listdir(directory)):
         raise CommandRefused(
             f"{directory} is not empty: restore to another directory, or stop its node and move "

@@ -106,6 +106,18 @@ def test_restore_follows_a_link_to_another_disk(directory):
     assert (directory / "disk/node/snap").is_dir()
 
 
+def test_recover_follows_a_link_to_another_disk(directory):
+    (directory / "disk/node").mkdir(parents=True)
+    (directory / "data").symlink_to("disk/node")
+    restore_backup(directory)
+    address = MemberAddress("127.0.0.1", free_ports(1)[0], 0)
+    kept, meta = create_new_cluster(str(directory / "data"), 1, address, print)
+    assert (directory / "data").is_symlink()
+    (snapshot,) = (directory / "disk/node/snap").iterdir()
+    assert SnapshotReader(RealFileSystem(), str(snapshot)).meta == meta
+    assert [str(path) for path in (directory / "disk").glob("node.*")] == [kept]
+
+
 def test_mount_point_is_refused_before_any_work(directory, monkeypatch):
     restore_backup(directory)
     before, address = sorted(directory.rglob("*")), MemberAddress("127.0.0.1", free_ports(1)[0], 0)
