@@ -44,7 +44,7 @@ class DirectoryState(SavedState):
                 f"the last {log.tail.size} bytes of the log are damaged ({log.tail.reason}): any "
                 "entries they contain are left out, even if they were acknowledged"
             )
-        if log.identity.has_diverged(log.meta.index if log.meta is not None else 0):
+        if log.has_diverged:
             warn("this is the state of a node that differed from the majority of its cluster")
         replay(RealFileSystem(), self._directory, log, machine, self._write_resident)
         if not machine.applied_index:

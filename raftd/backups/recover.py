@@ -124,6 +124,11 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
             "the removal of this node has started, but may never be committed: if the other nodes "
             "cannot continue, create a new cluster from this node with --new-cluster"
         )
+    if log.has_diverged:
+        yield (
+            "the state of this node differed from the majority of its cluster: start the node to "
+            "rebuild it, and create a new cluster from it only if no other member is left"
+        )
     found = find_body_files(fs, directory, log.meta, verify=True)
     damaged_files = [file for file, is_intact in found if not is_intact]
     yield from describe_damage(fs, directory, log, damaged_files)
@@ -139,7 +144,7 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
     if not identity.uncertain and not has_uncertain_tail:
         if tail is not None:
             yield f"the incomplete write will be discarded at startup. {TORN_WRITE}"
-        elif not damaged_files and not log.problems:
+        elif not (damaged_files or log.problems or log.has_diverged):
             yield "no problems found"
         return
     yield (

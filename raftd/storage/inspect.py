@@ -221,6 +221,11 @@ class StoredLog(NamedTuple):
     loss: str
     problems: list[str]
 
+    @property
+    def has_diverged(self) -> bool:
+        """Whether the state differed from that of a majority, and has not been rebuilt."""
+        return self.identity.has_diverged(self.meta.index if self.meta is not None else 0)
+
 
 def read_log(fs: FileSystem, directory: str, accepts_loss: bool = False) -> StoredLog:
     """Read the log as on startup. Raises CorruptionError if the node could not start.

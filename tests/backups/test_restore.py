@@ -7,8 +7,9 @@ import time
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
-from raftd.backups.recover import create_new_cluster
+from raftd.backups.recover import create_new_cluster, recover
 from raftd.backups.restore import restore
 from raftd.cli.main import main
 from raftd.common.passwords import hash_token
@@ -21,6 +22,7 @@ from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Right
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import Meta, SnapshotReader, encode
+from raftd.storage.vote import VoteFile
 from raftd.testing.local_cluster import free_ports
 
 NOW_MS = int(time.time() * 1000)
@@ -96,6 +98,17 @@ def test_recover_lists_valid_tokens_of_a_new_cluster(directory):
         str(directory / "data"), 1, MemberAddress("127.0.0.1", free_ports(1)[0], 0), notes.append
     )
     assert notes[-1] == "token first of user root is valid and does not expire"
+
+
+def test_recover_reports_a_diverged_state(directory):
+    """The report is the basis for choosing among the surviving nodes."""
+    machine, _ = restore_backup(directory)
+    data = str(directory / "data")
+    assert recover(data, accept_tail=False)[1:] == ["no problems found"]
+    vote = VoteFile(RealFileSystem(), data)
+    vote.write(replace(vote.read(), diverged_index=machine.applied_index))
+    (line,) = recover(data, accept_tail=False)[1:]
+    assert "differed from the majority" in line
 
 
 def test_restore_follows_a_link_to_another_disk(directory):
