@@ -7,8 +7,9 @@ import time
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
-from raftd.backups.recover import create_new_cluster
+from raftd.backups.recover import create_new_cluster, recover
 from raftd.backups.restore import restore
 from raftd.cli.main import main
 from raftd.common.passwords import hash_token
@@ -21,6 +22,7 @@ from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Right
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import Meta, SnapshotReader, encode
+from raftd.storage.vote import VoteFile
 from raftd.testing.local_cluster import free_ports
 
 NOW_MS = int(time.time() * 1000)
@@ -98,12 +100,35 @@ def test_recover_lists_valid_tokens_of_a_new_cluster(directory):
     assert notes[-1] == "token first of user root is valid and does not expire"
 
 
+def test_recover_reports_a_diverged_state(directory):
+    """The report is the basis for choosing among the surviving nodes."""
+    machine, _ = restore_backup(directory)
+    data = str(directory / "data")
+    assert recover(data, accept_tail=False)[1:] == ["no problems found"]
+    vote = VoteFile(RealFileSystem(), data)
+    vote.write(replace(vote.read(), diverged_index=machine.applied_index))
+    (line,) = recover(data, accept_tail=False)[1:]
+    assert "differed from the majority" in line
+
+
 def test_restore_follows_a_link_to_another_disk(directory):
     (directory / "disk/node").mkdir(parents=True)
     (directory / "data").symlink_to("disk/node")
     restore_backup(directory)
     assert (directory / "data").is_symlink()
     assert (directory / "disk/node/snap").is_dir()
+
+
+def test_recover_follows_a_link_to_another_disk(directory):
+    (directory / "disk/node").mkdir(parents=True)
+    (directory / "data").symlink_to("disk/node")
+    restore_backup(directory)
+    address = MemberAddress("127.0.0.1", free_ports(1)[0], 0)
+    kept, meta = create_new_cluster(str(directory / "data"), 1, address, print)
+    assert (directory / "data").is_symlink()
+    (snapshot,) = (directory / "disk/node/snap").iterdir()
+    assert SnapshotReader(RealFileSystem(), str(snapshot)).meta == meta
+    assert [str(path) for path in (directory / "disk").glob("node.*")] == [kept]
 
 
 def test_mount_point_is_refused_before_any_work(directory, monkeypatch):
