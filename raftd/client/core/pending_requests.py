@@ -229,6 +229,10 @@ class Requests(ABC):
         """The cluster-assigned session number, or 0 before the first connection."""
         return self._session
 
+    def renew_identity(self, name: str) -> None:
+        """Set the name and choose a new token. Call this only before the first connection."""
+        self._name, self.token = name, self._random.randbytes(SESSION_TOKEN_BYTES)
+
     def wants_connection(self, now_s: float) -> bool:
         return not self.is_closed and self._link.wants_connection(now_s)
 

@@ -93,9 +93,9 @@ class Driver(ABC):
         timeout = to_seconds(timeout)
         if not isinstance(timeout, int | float):
             raise ValueError(f"timeout must be a number of seconds, not {timeout!r}")
-        name = name or f"{socket.gethostname()}:{os.getpid()}"
+        self._given_name = name
         self.core = self.core_type(
-            parse_addresses(url), name, SystemRandom(), retry or Retry(), cluster
+            parse_addresses(url), self._client_name, SystemRandom(), retry or Retry(), cluster
         )
         self.core.silence_ms = _to_silence_ms(silence_limit)
         self.core.nodes.start_lookup = start_lookup
@@ -126,6 +126,10 @@ class Driver(ABC):
         session with a different number. A restored cluster can issue a number again.
         """
         return self.core.session
+
+    @property
+    def _client_name(self) -> str:
+        return self._given_name or f"{socket.gethostname()}:{os.getpid()}"
 
     @property
     @abstractmethod

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from abc import abstractmethod
 from math import inf
 from typing import Protocol
@@ -28,7 +29,7 @@ class Stream(Protocol):
 
 
 class LoopDriver(Driver):
-    """A driver that runs in an event loop. The first call to `_tick` starts it."""
+    """A driver that runs in an event loop."""
 
     _stream: Stream | None = None
     _connecting: Cancellable | None = None
@@ -42,6 +43,17 @@ class LoopDriver(Driver):
     @abstractmethod
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
         """Start a connection attempt, which ends with `_connection_made` or `_drop`."""
+
+    def _start(self) -> None:
+        """Start the driver, which belongs to the process that starts it first.
+
+        Servers such as twistd and gunicorn can fork after the client was created. Children with the
+        same token would share a session, and receive the replies to each other's puts.
+        """
+        if self._timer_s == -inf:
+            self._pid = os.getpid()
+            self.core.renew_identity(self._client_name)
+        self._tick()
 
     def _tick(self) -> None:
         self._timer, self._timer_s = None, inf

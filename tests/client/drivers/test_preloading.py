@@ -1,0 +1,59 @@
+"""Test event loop clients that are created before a fork and started after it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+
+import pytest
+from twisted.internet.testing import MemoryReactorClock
+
+from raftd.client import AsyncClient, TwistedClient, Unreachable
+
+_URL = "raftd://127.0.0.1:1"
+
+
+@pytest.fixture
+def fork(monkeypatch):
+    """Return a function that changes the process id, and returns the new one."""
+
+    def change_pid():
+        pid = os.getpid() + 1
+        monkeypatch.setattr(os, "getpid", lambda: pid)
+        return pid
+
+    return change_pid
+
+
+def test_async_client_does_not_share_a_session_with_other_children(fork, monkeypatch):
+    """In a shared session, a put would receive the reply to the put of another process."""
+    monkeypatch.setattr(AsyncClient, "_connect", lambda *arguments: None)
+    queue = AsyncClient(_URL)
+    inherited = queue.core.token
+    fork()
+
+    async def start():
+        async with queue:
+            return queue.core.token
+
+    assert asyncio.run(start()) != inherited
+
+
+@pytest.mark.parametrize("name", ["", "mailer"])
+def test_default_name_has_the_id_of_the_process_that_starts_the_client(fork, name):
+    queue = TwistedClient(_URL, name=name, reactor=MemoryReactorClock())
+    pid = fork()
+    queue.startService()
+    queue.core.connected(0)
+    assert (name or f"{socket.gethostname()}:{pid}").encode() in queue.core.output()
+
+
+def test_subscription_stops_after_twistd_has_daemonized(fork):
+    queue = TwistedClient(_URL, reactor=MemoryReactorClock())
+    fork()
+    queue.startService()
+    jobs, errors = queue.jobs("mail"), []
+    jobs.get().addErrback(lambda failure: errors.append(failure.type))
+    jobs.stop()
+    assert errors == [Unreachable]
