@@ -305,7 +305,7 @@ def test_a_manual_run_does_not_hide_the_unfinished_job():
     ("restriction", "remedy"),
     [
         (c.DiskSpace(True), c.DiskSpace(False)),
-        (c.MemoryLimit(10_000, 1), c.MemoryLimit(10_000_000, 1)),
+        (c.MemoryLimit(1_000, 1), c.MemoryLimit(10_000_000, 1)),
         (
             c.Batch(1, 1, 4, [c.SetPolicies(1, [PolicyChange("mail", Policy(max_jobs=1))])]),
             c.Batch(1, 1, 5, [c.SetPolicies(1, [PolicyChange("mail", None)])]),
@@ -323,6 +323,20 @@ def test_a_one_time_schedule_waits_for_room(restriction, remedy):
     queue.restarted()
     queue.entry(remedy)
     assert [queue.tick(1_000, 0), queue.tick(1_000, 0)] == [1, 0]
+
+
+@pytest.mark.parametrize("body_bytes", [5, 20_000])
+def test_one_time_schedules_run_although_they_have_filled_the_memory(body_bytes):
+    queue = Schedules()
+    queue.entry(c.MemoryLimit(200_000, 1))
+    job, versions = replace(JOB, body=bytes(body_bytes)), {}
+    while type(reply := set_once(queue, name := f"s{len(versions)}", job=job)) is r.ScheduleSet:
+        versions[name] = reply.version
+    assert queue.machine.is_memory_low
+    for name, version in versions.items():
+        queue.tick(0, 1_000, version=version, name=name)
+        assert queue.tick(1_000, 0, version=version, name=name) == 1
+    assert not queue.machine.is_memory_low
 
 
 def test_a_one_time_schedule_waits_for_the_quota_of_its_owner():

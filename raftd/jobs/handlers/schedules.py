@@ -51,8 +51,10 @@ def tick(queue: Queue, tick: Tick) -> None:
         return
     if tick.due_ms and not is_correction:
         should_put = tick.puts and not _would_overlap(queue, schedule.plan, schedule.last_job)
-        rejection = _put(queue, schedule, _find_owner(queue, schedule)) if should_put else None
-        if rejection and _is_one_time(queue, schedule):
+        # A one-time schedule holds space that only its job can free, so it is started work.
+        payer, is_one_time = _find_owner(queue, schedule), _is_one_time(queue, schedule)
+        rejection = _put(queue, schedule, payer, is_started=is_one_time) if should_put else None
+        if rejection and is_one_time:
             # The leader repeats the tick until there is room, which cannot help an oversized job.
             schedules.pause(schedule.name, type(rejection) is r.JobTooBig)
             return
@@ -169,14 +171,16 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
     return reply
 
 
-def _put(queue: Queue, schedule: Schedule, payer: User | None) -> Rejection | None:
+def _put(
+    queue: Queue, schedule: Schedule, payer: User | None, is_started: bool = False
+) -> Rejection | None:
     """Put a schedule's job, or return its rejection."""
     plan = schedule.plan
     put = o.Put(plan.tube, [plan.job], headers=plan.headers, time_limit_ms=plan.time_limit_ms)
     cost = request_costs.of_put(queue, put, put.tubes)
     if queue.level < ADMISSION_LEVEL:
         cost.largest_bytes = 0  # the size is checked only when the schedule is set
-    if rejection := admission.admit(queue, payer, cost, is_started=False):
+    if rejection := admission.admit(queue, payer, cost, is_started):
         return rejection
     tube = queue.tube(plan.tube)
     job = with_defaults(queue, schedule).plan.job

@@ -147,11 +147,11 @@ def tick(
             schedule["next"] = next_ms
             _move_to_end(model, name)
         return
-    is_one_time = model.level >= _UPDATE_LEVEL and schedule["plan"][_AT]
+    is_one_time = model.level >= _UPDATE_LEVEL and schedule["plan"][_AT] > 0
     if due_ms:
         overlaps = schedule["plan"][7] and _is_running(model, schedule["job"])
         is_put = should_put and not overlaps
-        if is_put and (refusal := _put(model, schedule, _find_owner(model, schedule))):
+        if is_put and (refusal := _put(model, schedule, _find_owner(model, schedule), is_one_time)):
             if is_one_time:
                 if refusal == [capacity.JOB_TOO_BIG]:
                     schedule |= {"paused": True, "next": 0}
@@ -185,7 +185,9 @@ def _is_running(model: Model, id: int) -> bool:
     return job["state"] != "buried" and not job["dead_reason"]
 
 
-def _put(model: Model, schedule: dict[str, Any], user: access.User | None) -> access.Refusal:
+def _put(
+    model: Model, schedule: dict[str, Any], user: access.User | None, is_started: bool = False
+) -> access.Refusal:
     tube, (pri, delay_ms, ttr_ms, body), *_ = schedule["plan"]
     takes_pri, takes_ttr, *details = schedule["plan"][8:]
     policy = model.policies.get(tube, {})
@@ -198,7 +200,7 @@ def _put(model: Model, schedule: dict[str, Any], user: access.User | None) -> ac
     cost = capacity.RequestCost().add_put(model, put, [tube])
     if model.level < capacity.LEVEL:
         cost.bodies = []  # the size is checked only when the schedule is set
-    if refusal := capacity.admit(model, user, cost, False):
+    if refusal := capacity.admit(model, user, cost, is_started):
         return refusal
     schedule["job"] = model.insert(put, pri, delay_ms, ttr_ms, body)
     return None
