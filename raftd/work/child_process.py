@@ -17,15 +17,13 @@ from typing import NoReturn
 from raftd.common.exit_signals import STOP_SIGNALS
 from raftd.work.commands.guard import Guard
 from raftd.work.heartbeat import Heartbeat
-from raftd.work.options import exit_later, exit_now
+from raftd.work.options import EXIT_TIMEOUT_S, exit_later, exit_now
 from raftd.work.signals import request_stop, start_background_thread
 
 #: The signal that makes a process print the stacks of its threads and die, even without the GIL.
 DUMP_SIGNAL = signal.SIGVTALRM
 #: The signal that makes a process print its stacks and continue.
 IMPORT_STACK_SIGNAL = signal.SIGURG
-#: Maximum time in seconds for the exit handlers and remaining threads of a worker process.
-EXIT_TIMEOUT_S = 10.0
 #: Seconds between heartbeats.
 _BEAT_INTERVAL_S = 0.5
 _PR_SET_PDEATHSIG = 1

@@ -16,14 +16,13 @@ from typing import Any
 from raftd.common.exit_signals import STOP_SIGNALS
 from raftd.work.child_process import (
     DUMP_SIGNAL,
-    EXIT_TIMEOUT_S,
     IMPORT_STACK_SIGNAL,
     ChildProcess,
     run_child,
     write_error,
 )
 from raftd.work.heartbeat import FreezeDetector, Heartbeat
-from raftd.work.options import WorkOptions
+from raftd.work.options import EXIT_TIMEOUT_S, WorkOptions
 from raftd.work.signals import accept_stop_requests, signal_name
 from raftd.work.stuck_calls import STUCK_STATUS
 

@@ -19,14 +19,14 @@ from raftd.client.errors import Refused
 from raftd.common.diagnostics import handle_errors
 from raftd.errors import CommandRefused, describe_linux_requirement
 from raftd.work.heartbeat import Heartbeat
-from raftd.work.options import WorkOptions, exit_later, exit_now, is_async
+from raftd.work.options import EXIT_TIMEOUT_S, WorkOptions, exit_later, exit_now, is_async
 from raftd.work.tracebacks import sanitize_traceback
 
 if TYPE_CHECKING:  # Windows cannot import this module
     from raftd.work.child_process import ChildProcess
 
 #: Seconds allowed for exit handlers if a stuck function can prevent a normal exit.
-_EXIT_TIMEOUT_S = 3.0
+_STUCK_EXIT_TIMEOUT_S = 3.0
 
 
 def make_options(
@@ -140,9 +140,10 @@ def _run(
         if status:
             exit_now(status)
         if has_stuck_calls:
-            exit_later(_EXIT_TIMEOUT_S, status)
+            exit_later(_STUCK_EXIT_TIMEOUT_S, status)
         elif child is not None:
             child.spare_subprocesses()  # no attempt is unfinished
+            exit_later(EXIT_TIMEOUT_S, status)
         return status
 
     if not all(map(is_async, functions.values())):

@@ -1,0 +1,31 @@
+"""Test that nothing that a function leaves behind prevents the exit of a worker process."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+from raftd.work import async_worker
+from raftd.work.startup import launch
+
+
+def test_exit_is_limited_before_the_loop_waits_for_remaining_tasks(monkeypatch):
+    """Closing the loop can take forever, and the supervisor would never replace the process."""
+    events, background = [], []
+
+    async def linger():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            events.append("loop is closing")
+
+    async def run(functions):
+        background.append(asyncio.create_task(linger()))
+        await asyncio.sleep(0)
+        return 0
+
+    monkeypatch.setattr(async_worker, "Tasks", lambda *_: Mock(run=run, has_stuck_calls=False))
+    monkeypatch.setattr(launch, "logging", Mock())
+    monkeypatch.setattr(launch, "exit_later", lambda *arguments: events.append(arguments))
+    assert launch._run(Mock(), {}, None, child=Mock()) == 0
+    assert events == [(10, 0), "loop is closing"]
