@@ -74,6 +74,8 @@ def exit_later(delay_s: float, status: int) -> None:
 
 def exit_now(status: int) -> NoReturn:
     """Exit without waiting for running threads and tasks."""
-    logging.shutdown()
-    sys.stdout.flush()
-    os._exit(status)
+    try:
+        logging.shutdown()
+        sys.stdout.flush()
+    finally:  # the output can be a broken pipe, or a file on a full disk
+        os._exit(status)

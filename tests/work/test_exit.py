@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from unittest.mock import Mock
 
-from raftd.work import async_worker
+import pytest
+
+from raftd.work import async_worker, options
 from raftd.work.startup import launch
 
 
@@ -29,3 +32,12 @@ def test_exit_is_limited_before_the_loop_waits_for_remaining_tasks(monkeypatch):
     monkeypatch.setattr(launch, "exit_later", lambda *arguments: events.append(arguments))
     assert launch._run(Mock(), {}, None, child=Mock()) == 0
     assert events == [(10, 0), "loop is closing"]
+
+
+def test_forced_exit_does_not_depend_on_standard_output(monkeypatch):
+    stdout = Mock(flush=Mock(side_effect=BrokenPipeError))
+    monkeypatch.setattr(options, "sys", Mock(stdout=stdout))
+    monkeypatch.setattr(options, "logging", Mock())
+    monkeypatch.setattr(options, "os", Mock(_exit=sys.exit))
+    with pytest.raises(SystemExit, match="75"):
+        options.exit_now(75)
