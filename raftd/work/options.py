@@ -17,6 +17,8 @@ log = logging.getLogger("raftd.work")
 #: How long a worker keeps trying to report a result while no node is reachable. The timeout is
 #: generous because the job runs again if its result is never reported.
 REPORT_TIMEOUT_S = 86_400.0
+#: Maximum time in seconds for the remaining tasks, threads and exit handlers of a child process.
+EXIT_TIMEOUT_S = 10.0
 
 #: A function that processes a `Job`, or an `async def` function that processes an `AsyncJob`.
 JobFunction = Callable[[Any], Any]
@@ -72,6 +74,8 @@ def exit_later(delay_s: float, status: int) -> None:
 
 def exit_now(status: int) -> NoReturn:
     """Exit without waiting for running threads and tasks."""
-    logging.shutdown()
-    sys.stdout.flush()
-    os._exit(status)
+    try:
+        logging.shutdown()
+        sys.stdout.flush()
+    finally:  # the output can be a broken pipe, or a file on a full disk
+        os._exit(status)

@@ -1,0 +1,43 @@
+"""Test that nothing that a function leaves behind prevents the exit of a worker process."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from unittest.mock import Mock
+
+import pytest
+
+from raftd.work import async_worker, options
+from raftd.work.startup import launch
+
+
+def test_exit_is_limited_before_the_loop_waits_for_remaining_tasks(monkeypatch):
+    """Closing the loop can take forever, and the supervisor would never replace the process."""
+    events, background = [], []
+
+    async def linger():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            events.append("loop is closing")
+
+    async def run(functions):
+        background.append(asyncio.create_task(linger()))
+        await asyncio.sleep(0)
+        return 0
+
+    monkeypatch.setattr(async_worker, "Tasks", lambda *_: Mock(run=run, has_stuck_calls=False))
+    monkeypatch.setattr(launch, "logging", Mock())
+    monkeypatch.setattr(launch, "exit_later", lambda *arguments: events.append(arguments))
+    assert launch._run(Mock(), {}, None, child=Mock()) == 0
+    assert events == [(10, 0), "loop is closing"]
+
+
+def test_forced_exit_does_not_depend_on_standard_output(monkeypatch):
+    stdout = Mock(flush=Mock(side_effect=BrokenPipeError))
+    monkeypatch.setattr(options, "sys", Mock(stdout=stdout))
+    monkeypatch.setattr(options, "logging", Mock())
+    monkeypatch.setattr(options, "os", Mock(_exit=sys.exit))
+    with pytest.raises(SystemExit, match="75"):
+        options.exit_now(75)
