@@ -15,6 +15,9 @@ from celery.exceptions import TimeLimitExceeded
 
 from raftd.client import Job
 
+#: The result that the gevent pool reports for a task that it has killed. It denotes a success.
+_KILLED = (False, None, None)
+
 
 def acknowledge_promptly(request: Any) -> None:
     """Extend a request that the worker has just received."""
@@ -29,6 +32,8 @@ def _add_acknowledgements(base: Any) -> type:
 
         #: Sends the acknowledgement or rejection on which Celery has decided.
         raftd_send: Callable[[], None] | None = None
+        #: Whether the worker has cancelled the task. Celery records this only after the kill.
+        raftd_is_cancelled = False
 
         def acknowledge(self) -> None:
             if not self.acknowledged:
@@ -41,6 +46,10 @@ def _add_acknowledgements(base: Any) -> type:
                 self.raftd_send = partial(channel.basic_reject, tag, requeue)
             super().reject(requeue)
 
+        def cancel(self, *arguments: Any, **options: Any) -> None:
+            self.raftd_is_cancelled = True
+            super().cancel(*arguments, **options)
+
         def on_accepted(self, *arguments: Any) -> None:
             if job := self.message.channel.find_job(self.message.delivery_tag):
                 job.start()
@@ -48,10 +57,12 @@ def _add_acknowledgements(base: Any) -> type:
             if self.raftd_send is not None:
                 self.raftd_send()
 
-        def on_success(self, *arguments: Any, **options: Any) -> Any:
+        def on_success(self, result: Any, **options: Any) -> Any:
             """Handle the return of a task from the pool, even if the task has failed."""
+            if self.raftd_is_cancelled and result == _KILLED:
+                return None  # the job is released when the channel closes
             with _end_attempt(self):
-                return super().on_success(*arguments, **options)
+                return super().on_success(result, **options)
 
         def on_timeout(self, soft: bool, timeout: float) -> Any:
             if soft:

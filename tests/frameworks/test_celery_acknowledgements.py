@@ -1,0 +1,33 @@
+"""Test the acknowledgement of a task that its worker cancels, as in a cold shutdown."""
+
+from unittest.mock import Mock
+
+import pytest
+
+celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+gevent = pytest.importorskip("gevent", reason="requires gevent: pip install gevent")
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_cancelled_task_of_gevent_is_acknowledged_only_if_it_has_finished(is_killed):
+    from celery.concurrency.gevent import TaskPool
+    from celery.contrib.testing.mocks import TaskMessage
+    from celery.worker.request import Request
+
+    from raftd.celery.acknowledgements import acknowledge_promptly
+
+    def trace():
+        request.cancel(pool if is_killed else Mock())
+        gevent.sleep(0)  # the kill takes effect here
+        return 0, "None", 0.1
+
+    app = celery.Celery(set_as_current=False)
+    task = app.task(trace, acks_late=True, shared=False)
+    message = TaskMessage(task.name)
+    request = Request(message, app=app, task=task)
+    acknowledge_promptly(request)
+    pool = TaskPool(1)
+    pool.start()
+    pool.on_apply(trace, (), callback=request.on_success, accept_callback=request.on_accepted).get()
+    assert message.channel.basic_ack.called != is_killed
+    assert not message.channel.basic_reject.called
