@@ -7,7 +7,7 @@ task killed the worker, the cluster would count the failure against a task that 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from typing import Any
 
@@ -47,8 +47,11 @@ def _add_acknowledgements(base: Any) -> type:
             super().reject(requeue)
 
         def cancel(self, *arguments: Any, **options: Any) -> None:
+            """Kill the task, or let it finish if its pool cannot kill tasks."""
             self.raftd_is_cancelled = True
-            super().cancel(*arguments, **options)
+            # With the solo pool, a signal handler would raise this error within the task.
+            with suppress(NotImplementedError):
+                super().cancel(*arguments, **options)
 
         def on_accepted(self, *arguments: Any) -> None:
             if job := self.message.channel.find_job(self.message.delivery_tag):

@@ -8,26 +8,43 @@ celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raf
 gevent = pytest.importorskip("gevent", reason="requires gevent: pip install gevent")
 
 
-@pytest.mark.parametrize("is_killed", [True, False])
-def test_cancelled_task_of_gevent_is_acknowledged_only_if_it_has_finished(is_killed):
-    from celery.concurrency.gevent import TaskPool
+def receive(trace):
     from celery.contrib.testing.mocks import TaskMessage
     from celery.worker.request import Request
 
     from raftd.celery.acknowledgements import acknowledge_promptly
+
+    app = celery.Celery(set_as_current=False)
+    task = app.task(trace, acks_late=True, shared=False)
+    request = Request(TaskMessage(task.name), app=app, task=task)
+    acknowledge_promptly(request)
+    return request
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_cancelled_task_of_gevent_is_acknowledged_only_if_it_has_finished(is_killed):
+    from celery.concurrency.gevent import TaskPool
 
     def trace():
         request.cancel(pool if is_killed else Mock())
         gevent.sleep(0)  # the kill takes effect here
         return 0, "None", 0.1
 
-    app = celery.Celery(set_as_current=False)
-    task = app.task(trace, acks_late=True, shared=False)
-    message = TaskMessage(task.name)
-    request = Request(message, app=app, task=task)
-    acknowledge_promptly(request)
+    request = receive(trace)
     pool = TaskPool(1)
     pool.start()
     pool.on_apply(trace, (), callback=request.on_success, accept_callback=request.on_accepted).get()
-    assert message.channel.basic_ack.called != is_killed
-    assert not message.channel.basic_reject.called
+    assert request.message.channel.basic_ack.called != is_killed
+    assert not request.message.channel.basic_reject.called
+
+
+def test_task_finishes_if_its_pool_cannot_cancel_it():
+    from celery.concurrency.base import BasePool, apply_target
+
+    def trace():
+        request.cancel(pool)  # the handler of SIGQUIT interrupts the task
+        return 0, "None", 0.1
+
+    request, pool = receive(trace), BasePool()
+    apply_target(trace, callback=request.on_success, accept_callback=request.on_accepted)
+    assert request.message.channel.basic_ack.called
