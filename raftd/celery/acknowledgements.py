@@ -7,13 +7,16 @@ task killed the worker, the cluster would count the failure against a task that 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from typing import Any
 
 from celery.exceptions import TimeLimitExceeded
 
 from raftd.client import Job
+
+#: The result that the gevent pool reports for a task that it has killed. It denotes a success.
+_KILLED = (False, None, None)
 
 
 def acknowledge_promptly(request: Any) -> None:
@@ -29,6 +32,8 @@ def _add_acknowledgements(base: Any) -> type:
 
         #: Sends the acknowledgement or rejection on which Celery has decided.
         raftd_send: Callable[[], None] | None = None
+        #: Whether the worker has cancelled the task. Celery records this only after the kill.
+        raftd_is_cancelled = False
 
         def acknowledge(self) -> None:
             if not self.acknowledged:
@@ -41,6 +46,13 @@ def _add_acknowledgements(base: Any) -> type:
                 self.raftd_send = partial(channel.basic_reject, tag, requeue)
             super().reject(requeue)
 
+        def cancel(self, *arguments: Any, **options: Any) -> None:
+            """Kill the task, or let it finish if its pool cannot kill tasks."""
+            self.raftd_is_cancelled = True
+            # With the solo pool, a signal handler would raise this error within the task.
+            with suppress(NotImplementedError):
+                super().cancel(*arguments, **options)
+
         def on_accepted(self, *arguments: Any) -> None:
             if job := self.message.channel.find_job(self.message.delivery_tag):
                 job.start()
@@ -48,10 +60,12 @@ def _add_acknowledgements(base: Any) -> type:
             if self.raftd_send is not None:
                 self.raftd_send()
 
-        def on_success(self, *arguments: Any, **options: Any) -> Any:
+        def on_success(self, result: Any, **options: Any) -> Any:
             """Handle the return of a task from the pool, even if the task has failed."""
+            if self.raftd_is_cancelled and result == _KILLED:
+                return None  # the job is released when the channel closes
             with _end_attempt(self):
-                return super().on_success(*arguments, **options)
+                return super().on_success(result, **options)
 
         def on_timeout(self, soft: bool, timeout: float) -> Any:
             if soft:
