@@ -34,7 +34,8 @@ def test_cancelled_task_of_gevent_is_acknowledged_only_if_it_has_finished(is_kil
     pool = TaskPool(1)
     pool.start()
     pool.on_apply(trace, (), callback=request.on_success, accept_callback=request.on_accepted).get()
-    assert request.message.channel.basic_ack.called != is_killed
+    can_kill = "terminate_job" in vars(TaskPool)  # with Celery 5.3, the task finishes
+    assert request.message.channel.basic_ack.called != (is_killed and can_kill)
     assert not request.message.channel.basic_reject.called
 
 
