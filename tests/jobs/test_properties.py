@@ -809,13 +809,14 @@ def test_an_expired_tube_ends_the_hold_of_a_dead_letter():
     assert "held" not in life.machine.tubes
 
 
-def test_a_group_keeps_its_turn_in_the_model_when_its_job_is_replaced():
+def test_a_job_keeps_its_place_in_the_model_when_it_is_replaced():
     life = PolicyLife()
     life.all_nodes_know_every_feature()
     jobs = [operations.NewJob(0, 0, 1_000, b"")]
     edit = operations.Put("t", jobs, unique=operations.Unique("key", replaces=True), group="edited")
     other = operations.Put("t", jobs * 2, group="other")
-    for operation in (other, edit, operations.Reserve(["t"]), edit):
+    later = operations.Put("t", jobs, group="edited")
+    for operation in (other, edit, operations.Reserve(["t"]), edit, later, edit):
         life.request(operation, 0)
     life.check_state()
     assert life.machine.tubes["t"].groups.by_name["edited"].turn == 0

@@ -133,10 +133,7 @@ def _enter_group(queue: Queue, tube: Tube, name: str) -> Group:
 
 def _leave_group(queue: Queue, job: Job, member: Member) -> None:
     _leave_line(queue, job, member)
-    _uncount_job(queue, job.tube, member.group)
-
-
-def _uncount_job(queue: Queue, tube: Tube, group: Group) -> None:
+    tube, group = job.tube, member.group
     if group.jobs == LARGE_GROUP_JOBS:
         del _groups(tube).large[group.name]
     group.jobs -= 1
@@ -178,8 +175,9 @@ def _release_hold(queue: Queue, job: Job, member: Member) -> None:
 
 
 def join(queue: Queue, job: Job, name: str) -> None:
-    """Add a job that is not yet queued to a group."""
-    queue.workflows.members[job.id] = Member(_enter_group(queue, job.tube, name))
+    """Add a job that is not yet queued to a group, unless it has kept its place there."""
+    if job.id not in queue.workflows.members:
+        queue.workflows.members[job.id] = Member(_enter_group(queue, job.tube, name))
 
 
 def rejoin(queue: Queue, job: Job, name: str) -> None:
@@ -192,18 +190,23 @@ def rejoin(queue: Queue, job: Job, name: str) -> None:
 
 
 @contextmanager
-def keep_turn(queue: Queue, job: Job, name: str) -> Iterator[None]:
-    """Keep the group of `job` while a job for the group `name` replaces it, if that is the same.
+def keep_place(queue: Queue, job: Job, name: str, is_ready: bool) -> Iterator[None]:
+    """Pass the place of a dequeued job, which the block removes, to its replacement in `name`.
 
-    A group that is created again goes behind all others, so frequent replacements would starve it.
+    The group keeps its turn, and a replacement that `is_ready` keeps the position in the line.
+    Otherwise, frequent replacements would starve the job.
     """
-    is_same = name != "" and name == queue.workflows.find_group_name(job.id)
-    if not is_same or queue.level < DEPARTURES_LEVEL:
+    member = queue.workflows.members.get(job.id)
+    if member is None or member.group.name != name or queue.level < DEPARTURES_LEVEL:
         yield
         return
-    group = _enter_group(queue, job.tube, name)
+    if member.holds:
+        _release_hold(queue, job, member)
+    if not is_ready:
+        _leave_line(queue, job, member)
+    queue.workflows.members.discard(job.id)
     yield
-    _uncount_job(queue, job.tube, group)
+    queue.workflows.members[job.id] = member
 
 
 def restore(queue: Queue, job: Job, name: str, position: int, holds: str) -> None:

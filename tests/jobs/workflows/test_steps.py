@@ -120,6 +120,27 @@ def test_replacing_the_only_job_of_a_group_keeps_the_turn_of_the_group(level, or
     assert queue.is_empty()
 
 
+@pytest.mark.parametrize(
+    ("level", "options", "order"),
+    [
+        (9, {}, [2, 3, 1]),
+        (10, {}, [1, 2, 3]),
+        (10, {"job": new_job(delay_ms=100)}, [2, 3, 1]),
+    ],
+)
+def test_a_replaced_job_keeps_its_place_in_an_ordered_group_unless_it_is_delayed(
+    level, options, order
+):
+    queue = Flows(mail=Policy(is_ordered=True))
+    queue.machine.level = level
+    queue.send(unique=KEY, group="a")
+    queue.add(count=2, group="a")
+    queue.send(unique=KEY, **{"group": "a"} | options)
+    queue.later(100)
+    assert queue.drain() == order
+    assert queue.is_empty()
+
+
 @pytest.mark.parametrize("end", [o.Delete, o.DeadLetter])
 def test_a_reserved_job_keeps_one_successor_across_retries_at_level_8(end):
     queue = Flows()

@@ -62,6 +62,11 @@ def _job_put_back_at_the_end_of_its_group(original: Any) -> Any:
     return groups.join
 
 
+@mutant("replaced job goes to the end of its group", groups, "keep_place", focus=_WORKFLOWS)
+def _replaced_job_goes_to_the_end_of_its_group(original: Any) -> Any:
+    return lambda queue, job, name, is_ready: original(queue, job, name, False)
+
+
 @mutant("groups keep their earlier policy", groups, "policy_changed")
 def _groups_keep_their_earlier_policy(original: Any) -> Any:
     return lambda queue, tube: None
