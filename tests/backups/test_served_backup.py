@@ -179,3 +179,21 @@ def test_last_complete_backup_is_not_removed_to_make_room(cluster, tmp_path, mon
         space.make_room(250, 250)
     space.make_room(150, 150)
     assert list_backups(str(tmp_path), b"ours") == [paths[1], paths[3]]
+
+
+def test_backups_are_removed_early_only_with_rotation_and_as_far_as_that_helps(
+    tmp_path, monkeypatch
+):
+    paths = [tmp_path / f"2026010{day}T000000.000000Z-{b'ours'.hex()}.raftd" for day in range(1, 5)]
+    for path in paths:
+        path.write_bytes(bytes(100))
+    monkeypatch.setattr(RealFileSystem, "free", lambda *_: 400 - 100 * len(os.listdir(tmp_path)))
+    monkeypatch.setattr(BackupSpace, "_find_reserve", lambda *_: (0, 0))
+    status = SimpleNamespace(cluster_id=b"ours", free_bytes=0, snapshot_bytes=0)
+    monkeypatch.setattr(BackupSpace, "_request_status", lambda self: status)
+    for rotates, size_bytes in (False, 50), (True, 350):
+        space = BackupSpace(Cluster(b""), str(tmp_path), rotates, lambda line: None)
+        with pytest.raises(CommandRefused, match="not enough disk space"):
+            space.make_room(size_bytes, size_bytes)
+    space.make_room(50, 50)
+    assert list_backups(str(tmp_path), b"ours") == paths[1:]

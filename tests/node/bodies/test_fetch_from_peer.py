@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import errno
+from zlib import crc32
 
 import pytest
 
-from raftd.jobs.model.job import JobState
+from raftd.jobs.model.job import JobState, StoredBody
+from raftd.jobs.snapshot.read import load
+from raftd.jobs.snapshot.write import dump
 from raftd.schema import replies as r
 from tests.node.bodies.harness import (
+    BODY_BYTES,
     body,
     damage,
     delete,
@@ -156,3 +160,40 @@ def test_peer_that_does_not_reply_delays_only_the_first_job():
     assert cluster.run(4_000, lambda: bool(client.results))
     assert client.results == [r.Reserved(4, body(4), 4)]
     assert cluster[cluster.leader].machine.jobs[3].state is JobState.BURIED
+
+
+def test_search_in_progress_does_not_return_the_old_body_of_a_replaced_job():
+    cluster = with_backlog(10)
+    node, found = cluster[1], []
+    old, new = node.machine.jobs[1].body, node.machine.jobs[2].body
+    for wanted in old, new, old:
+        node.body_copies.search(1, wanted, found.append)
+    assert cluster.run(100, lambda: bool(found))
+    assert found == [body(1), None, body(1)]
+
+
+def test_job_that_is_deleted_during_a_repair_does_not_cost_the_others_their_file():
+    cluster = with_backlog(10, nodes=1)
+    bodies = cluster[1].store.bodies
+    bodies._reader.stall()
+    bodies.mark_damaged(cluster[1].machine.jobs[1].body.file)
+    assert cluster.run(100, lambda: bool(cluster[1].body_copies.reader.files_in_use))
+    delete(cluster, [2])
+    bodies._reader.resume()
+    cluster.run(100)
+    assert not cluster.failures
+    assert reserve_all(cluster, 1) == expected([1, *range(3, 11)])
+
+
+def test_only_intact_own_bodies_replace_those_in_a_damaged_file_of_the_leader():
+    node = with_backlog(23, nodes=1)[1]
+    own, received = node.machine.jobs, load(dump(node.machine))
+    node.machine.bodies.move(own[23], body(23))
+    in_file = {id: StoredBody(77, id * BODY_BYTES, BODY_BYTES, crc32(body(id))) for id in own}
+    in_file[16].crc += 1  # the job has been replaced
+    for id, stored in in_file.items():
+        received.bodies.move(received.jobs[id], stored)
+    node.store.bodies.damaged |= {77, own[1].body.file}
+    node.repair.keep_own_copies(received)
+    found = [received.jobs[id].body for id in (1, 15, 16, 23)]
+    assert found == [in_file[1], own[15].body, in_file[16], body(23)]

@@ -7,6 +7,7 @@ import pytest
 from raftd.node.snapshots import compaction
 from tests.node.bodies.harness import (
     BODY_BYTES,
+    damage,
     delete,
     expected,
     files,
@@ -37,3 +38,13 @@ def test_mostly_unused_files_are_rewritten():
     cluster.start(1)
     assert cluster.run(3_000, lambda: cluster[1].machine.counts.ready == len(kept))
     assert reserve_all(cluster, 1) == expected(kept)
+
+
+@pytest.mark.usefixtures("reclaims_often")
+def test_rewrite_leaves_a_damaged_body_in_its_file():
+    cluster = with_backlog(40, nodes=1)
+    path = damage(cluster, 1, 1)
+    delete(cluster, range(3, 41))
+    assert cluster.run(2_000, lambda: cluster.failures or cluster[1].repair.lost_ids == [1])
+    assert not cluster.failures
+    assert path in files(cluster, 1)

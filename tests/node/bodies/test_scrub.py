@@ -76,3 +76,10 @@ def test_scrub_ends_if_the_disk_has_no_room_for_the_repair():
     assert scrub(cluster, 1).unrepaired_files == 1
     assert cluster[1].repair.lost_ids == [9]
     assert not cluster.failures
+
+
+def test_requested_pass_replaces_a_background_pass():
+    cluster = with_backlog(10, nodes=1, scrub_interval_ms=720_000, scrub_bytes_per_s=1)
+    assert cluster.run(1_000, lambda: cluster[1].scrub.report().is_running)
+    damage(cluster, 1, 1)
+    assert scrub(cluster, 1).damaged_files == 1

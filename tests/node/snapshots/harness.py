@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import LIMITS, Limits
+from raftd.node.node import Node
 from raftd.raft.messages import Snapshot
 from tests.node.harness import Client, started
 
@@ -32,3 +33,14 @@ def read(cluster: SimCluster, node: int, snapshot: Snapshot) -> bytes:
         cluster.run(50, lambda got=got: bool(got))
         data += got[0]
     return data
+
+
+def damage_last(cluster: SimCluster, node: int, suffix: str) -> str:
+    disk = cluster.disks[node]
+    path = max(path for path in disk.files if path.endswith(suffix))
+    disk.flip_bit(path, disk.size(path) // 2)
+    return path
+
+
+def fail_snapshots(node: Node) -> None:
+    node.store.snapshots.take = lambda meta, pieces, max_bytes, done: done(None, "I/O error")

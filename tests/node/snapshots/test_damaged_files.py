@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
+from raftd.errors import CorruptionError
 from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import Limits
 from raftd.storage.inspect import read_log
 from raftd.storage.snapshots import SnapshotReader
 from tests.node.bodies.harness import body, expected, put, reserve_all, with_backlog
 from tests.node.harness import Client, follower, started
-from tests.node.snapshots.harness import Asked, filled, read
-
-
-def damage_last(cluster: SimCluster, node: int, suffix: str) -> str:
-    disk = cluster.disks[node]
-    path = max(path for path in disk.files if path.endswith(suffix))
-    disk.flip_bit(path, disk.size(path) // 2)
-    return path
+from tests.node.snapshots.harness import Asked, damage_last, fail_snapshots, filled, read
 
 
 def take_snapshot(cluster: SimCluster, node: int):
@@ -84,3 +78,29 @@ def test_background_scrub_of_a_busy_node_reports_no_damage():
     cluster = with_backlog(100, log=log, scrub_interval_ms=30, scrub_bytes_per_s=1 << 30)
     assert cluster[1].scrub.completed_s is not None
     assert [line for line in log if "damaged" in line or "replacing" in line] == []
+
+
+def test_log_is_not_purged_up_to_a_damaged_snapshot():
+    cluster = started(1, limits=Limits(segment_bytes=5_000))
+    node = cluster[1]
+    put(cluster, 20)
+    take_snapshot(cluster, 1)
+    damage_last(cluster, 1, ".snap")
+    fail_snapshots(node)
+    node.scrub.start()
+    assert cluster.run(100, lambda: bool(node.store.snapshots.damaged))
+    cluster.disks[1].limit_free_space(50_000)
+    assert cluster.run(1_000, lambda: node.raft.is_low_on_disk)
+    assert node.raft.log.offset == 0
+
+
+def test_node_stops_if_an_entry_is_damaged_before_it_has_been_applied():
+    cluster = started(1, limits=Limits(log_memory_bytes=0))
+    put(cluster, 10)
+    cluster.crash(1)
+    cluster.start(1)
+    disk = cluster.disks[1]
+    path = min(path for path in disk.files if path.endswith(".log"))
+    disk.flip_bit(path, disk.read(path).index(body(5)))
+    assert cluster.run(2_000, lambda: bool(cluster.failures))
+    assert type(cluster.failures[0][1]) is CorruptionError

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
+from functools import partial
 
-from raftd.raft.messages import InstallSnapshot
+import pytest
+from msgspec.structs import replace
+
+from raftd.raft.messages import Configuration, InstallSnapshot
 from raftd.schema.levels import FEATURE_LEVEL
 from tests.node.bodies.harness import (
     BODY_BYTES,
@@ -17,7 +20,8 @@ from tests.node.bodies.harness import (
     restart,
     with_backlog,
 )
-from tests.node.harness import follower
+from tests.node.harness import follower, started
+from tests.node.snapshots.harness import Asked
 
 JOBS = 100
 
@@ -120,3 +124,72 @@ def test_follower_keeps_the_last_intact_copy_when_it_installs_a_snapshot():
     cluster.run(2_000)
     restart(cluster, node)
     assert reserve_all(cluster, node) == expected(range(1, 31 + JOBS))
+
+
+def test_follower_applies_its_entries_before_it_installs_a_snapshot_that_lacks_their_bodies():
+    cluster = with_backlog(10)
+    leader, node = cluster.leader, follower(cluster)
+    (gone,) = {1, 2, 3} - {leader, node}
+    cluster.crash(node)
+    cluster.start(node)
+    store, reads = cluster[node].store, []
+    store.fetch_entries = lambda *arguments: reads.append(arguments)
+    assert cluster.run(1_000, lambda: bool(reads))
+    cluster.partition({node}, {leader, gone})
+    put(cluster, 60, leader)
+    cluster.crash(gone)
+    damage(cluster, leader, 1)
+    cluster[leader].body_copies.search = lambda *_: None  # the transfer overtakes the repair
+    cluster.heal()
+    assert cluster.run(3_000, lambda: bool(store.bodies.damaged))
+    cluster.run(200)
+    del store.fetch_entries
+    store.fetch_entries(*reads[0])
+    assert cluster.run(5_000, lambda: cluster[node].machine.last_id == 70)
+    assert reserve_all(cluster, node) == expected(range(1, 71))
+
+
+def test_corrupted_or_foreign_snapshot_is_not_installed():
+    cluster, node, _ = behind()
+    cluster.start(node)
+    incoming, verified = cluster[node].store.incoming, []
+    verify = incoming.verify
+    incoming.verify = lambda done: verify(lambda meta: verified.append((done, meta)))
+    assert cluster.run(3_000, lambda: bool(verified))
+    done, meta = verified[0]
+    foreign = Configuration(b"x" * 16, (1, 2, 3))
+    for wrong in None, replace(meta, cluster="other"), replace(meta, configuration=foreign):
+        done(wrong)
+        assert not cluster.failures
+        assert not cluster[node].raft.is_installing
+    done(meta)
+    assert cluster[node].raft.is_installing
+
+
+def test_own_snapshot_that_ends_late_does_not_replace_the_leaders():
+    cluster = with_backlog(1)
+    node = follower(cluster)
+    snapshots, written = cluster[node].store.snapshots, []
+    take = snapshots.take
+    snapshots.take = lambda meta, pieces, max_bytes, done: take(
+        meta, pieces, max_bytes, lambda *result: written.append(partial(done, *result))
+    )
+    Asked(cluster, node)
+    assert cluster.run(1_000, lambda: bool(written))
+    cluster.partition({node}, {1, 2, 3} - {node})
+    put(cluster, 60, cluster.leader)
+    cluster.heal()
+    assert cluster.run(3_000, lambda: len(cluster[node].machine.jobs) == 61)
+    installed = cluster[node].raft.snapshot
+    written[0]()
+    assert cluster[node].raft.snapshot is installed
+
+
+def test_snapshot_waits_until_its_term_is_in_the_vote_file(monkeypatch):
+    cluster = started(1)
+    put(cluster, 1)
+    with monkeypatch.context() as patch:
+        patch.setattr("raftd.raft.disk.Writes.is_hard_state_durable", False)
+        asked = Asked(cluster, 1)
+        assert not cluster.run(200, lambda: bool(asked.answers))
+    assert cluster.run(200, lambda: bool(asked.answers))
