@@ -390,6 +390,46 @@ def test_r08_append_of_a_lower_term_is_refused_with_the_higher_term():
     assert (stale[1].term, stale[1].role) == (6, Role.FOLLOWER)
 
 
+def test_r01_earlier_write_does_not_make_a_candidates_own_vote_count():
+    raft = create_peer(voters=1).raft
+    writes = []
+    for _ in range(2):
+        raft.election.campaign("requested by the test")
+        writes.append(raft.ready().persist.number)
+    raft.persisted(writes[0])
+    assert not raft.is_leader
+    raft.persisted(writes[1])
+    assert raft.is_leader
+
+
+def test_vote_from_an_earlier_election_does_not_count():
+    peer = create_peer(term=4)
+    peer.raft.election.campaign("requested by the test")
+    peer.raft.step(3, PreVoteReply(5, True))
+    peer.pump()
+    peer.raft.step(2, RequestVoteReply(4, True, False, 0, 0))
+    assert peer.raft.role is Role.CANDIDATE
+
+
+def test_candidate_of_an_earlier_term_gets_no_vote():
+    peer = create_peer(term=5)
+    peer.raft.step(2, RequestVote(4, 0, 0))
+    assert [reply.granted for reply in sent(peer, RequestVoteReply)] == [False]
+
+
+def test_no_vote_is_granted_in_a_term_that_has_a_leader():
+    peer = create_peer()
+    peer.raft.step(2, append(5))
+    peer.raft.step(3, RequestVote(5, 0, 0, transfer=True))
+    assert [reply.granted for reply in sent(peer, RequestVoteReply)] == [False]
+
+
+def test_leader_does_not_follow_a_second_leader_of_its_term():
+    leader = cluster_with_leader()[1]
+    with pytest.raises(AssertionError, match="has two leaders"):
+        leader.step(2, append(leader.term))
+
+
 # -- uncertain log tails ----------------------------------------------------------------------
 
 

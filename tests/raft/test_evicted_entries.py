@@ -7,7 +7,7 @@ from random import Random
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.membership import encode
-from raftd.raft.messages import AppendEntriesReply, Configuration, Entry, EntryKind
+from raftd.raft.messages import AppendEntries, AppendEntriesReply, Configuration, Entry, EntryKind
 from raftd.raft.ready import NO_BASE, Base, HardState
 from tests.raft.harness import (
     WALL_MS,
@@ -15,6 +15,7 @@ from tests.raft.harness import (
     append,
     create_peer,
     entries,
+    sent,
     snapshot_of,
     win_election,
 )
@@ -119,3 +120,24 @@ def test_follower_that_applies_slowly_keeps_a_bounded_log_in_memory():
     assert raft.log.evicted_index == 90
     peer.pump()
     assert peer.applied == log[1:]
+
+
+def test_fetched_entries_are_not_sent_after_the_follower_has_advanced():
+    log = entries(1, 1, 1, 1)
+    peer = restarted(log)
+    win_election(peer)
+    raft = peer.raft
+    raft.step(2, AppendEntriesReply(raft.term, True, 1, 0, 0, 0, 1, False))
+    (fetch,) = raft.ready().fetches
+    raft.entries_fetched(fetch, log)
+    raft.step(2, AppendEntriesReply(raft.term, True, 2, 0, 0, 0, 1, False))
+    message = sent(peer, AppendEntries)[0]
+    assert (message.prev_log_index, message.entries[0].index) == (2, 3)
+
+
+def test_entries_stay_in_memory_until_they_are_durable():
+    log = Log(entries(1), memory_bytes=0)
+    log.append(entries(1, 1, first=2))
+    log.commit_to(3)
+    log.applied(3)
+    assert log.take_unsubmitted(1) == entries(1, 1, first=2)

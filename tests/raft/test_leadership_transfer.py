@@ -8,7 +8,7 @@ from raftd.errors import NotLeader, Overloaded
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import EntryKind, RequestVote, TimeoutNow
 from raftd.raft.ready import Role
-from tests.raft.harness import T, cluster_with_leader, create_peer, entries, expect_refusal
+from tests.raft.harness import T, append, cluster_with_leader, create_peer, entries, expect_refusal
 
 
 def test_r32_target_becomes_leader_without_an_election_timeout():
@@ -121,3 +121,10 @@ def test_r32_timeout_now_from_a_non_leader_is_ignored():
         peer.raft.step(sender, TimeoutNow(term))
         assert peer.raft.role is Role.FOLLOWER
         assert peer.pump() == []
+
+
+def test_r32_timeout_now_from_an_earlier_term_of_the_leader_is_ignored():
+    raft = create_peer(term=3).raft
+    raft.step(2, append(3))
+    raft.step(2, TimeoutNow(2))
+    assert raft.role is Role.FOLLOWER

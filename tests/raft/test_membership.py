@@ -200,6 +200,16 @@ def test_r25_joint_commit_requires_a_majority_of_old_and_new_voters():
     assert latest(cluster, 3).voters == (1, 2, 3, 4)
 
 
+def test_r25_commit_of_an_earlier_entry_does_not_end_a_joint_configuration():
+    cluster = cluster_with_leader()
+    leader = cluster[1]
+    index = leader.propose([(EntryKind.BATCH, b"earlier")])
+    leader.changes.change(lambda configuration: remove(configuration, 3))
+    cluster.peers[1].pump()
+    leader.step(2, AppendEntriesReply(leader.term, True, index, 0, 0, 0, 1, False))
+    assert (leader.log.commit_index, latest(cluster, 1).outgoing) == (index, (1, 2, 3))
+
+
 def test_r25_new_leader_leaves_an_inherited_joint_configuration():
     cluster = cluster_with_leader(4)
     cluster.filter = lambda sender, to, message: (

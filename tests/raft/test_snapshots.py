@@ -16,6 +16,7 @@ from raftd.raft.messages import (
     InstallSnapshot,
     InstallSnapshotReply,
     Snapshot,
+    TimeoutNow,
 )
 from raftd.raft.progress import ReplicationState
 from raftd.raft.ready import Base, Role
@@ -23,6 +24,7 @@ from tests.raft.harness import (
     SNAPSHOT_BYTES,
     Cluster,
     T,
+    append,
     create_peer,
     entries,
     snapshot_of,
@@ -221,6 +223,16 @@ def test_r30_node_replies_to_its_leader_during_an_installation():
     assert [read.context for read in cluster.peers[1].reads] == [context]
 
 
+def test_r30_log_is_suspended_during_an_installation():
+    raft = create_peer(log=entries(1), term=1).raft
+    raft.step(2, append(1, 1, 1, commit=1))
+    assert raft.begin_installation(snapshot_of(Base(9, 1)))
+    raft.step(2, append(1, 1, 1, batch=entries(1, first=2), commit=2))
+    raft.step(2, TimeoutNow(1))
+    ready = raft.ready()
+    assert (ready.apply, ready.persist, raft.role) == ([], None, Role.FOLLOWER)
+
+
 def test_r30_candidate_installs_no_snapshot():
     peer = create_peer(log=entries(1), term=1)
     peer.raft.campaign("requested by the test")
@@ -268,6 +280,19 @@ def test_r08_snapshot_of_a_lower_term_is_refused_with_the_higher_term():
     peer.raft.step(2, InstallSnapshot(4, Snapshot(9, 4, SNAPSHOT_BYTES, 1), 0, b""))
     ((to, reply),) = peer.pump()
     assert (to, type(reply), reply.term) == (2, InstallSnapshotReply, 5)
+
+
+def test_r08_snapshot_of_a_lower_term_is_not_stored():
+    raft = create_peer(term=5).raft
+    raft.step(2, InstallSnapshot(4, snapshot_of(Base(9, 4)), 0, b"chunk"))
+    assert (raft.leader, raft.ready().chunks) == (0, [])
+
+
+def test_snapshot_reply_of_an_earlier_term_is_ignored():
+    peer = create_leader_with_purged_log()
+    sent(peer)
+    peer.raft.step(2, InstallSnapshotReply(peer.raft.term - 1, 10, 0, 1))
+    assert sent(peer) == []
 
 
 # -- purged and evicted entries ---------------------------------------------------------------
@@ -407,3 +432,22 @@ def test_r38_diverged_leader_sends_no_snapshot_and_transfers_leadership():
     cluster.tick(2 * T)
     assert cluster.leaders() == [2]
     assert {sender for sender, _, sent in cluster.delivered if type(sent) is InstallSnapshot} == {2}
+
+
+def test_r38_diverged_leader_sends_no_snapshot_while_it_leads():
+    peer = create_leader_with_purged_log()
+    peer.raft.diverged_index = 10
+    assert sent(peer) == []
+
+
+def test_r38_diverged_follower_is_sent_only_a_snapshot_after_its_last_applied_entry():
+    peer = create_leader_with_purged_log()
+    replication, progress = peer.raft.replication, peer.raft.progress[3]
+    peer.pump()
+    replication.divergence_reported(3, 10)
+    assert progress.transfer is None
+    replication.divergence_reported(3, 9)
+    assert progress.transfer.snapshot.index == 10
+    peer.compact(12)
+    replication.divergence_reported(3, 10)
+    assert progress.transfer.snapshot.index == 12

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from zlib import crc32
 
@@ -13,11 +14,16 @@ from twisted.internet.task import Clock
 from raftd.errors import CorruptionError, DirectoryLocked, StorageError
 from raftd.limits import SECTOR_BYTES, Limits
 from raftd.raft.ready import HardState, Persist
-from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.filesystem import FileView, RealFileSystem
 from raftd.storage.log import parse_name
 from raftd.storage.log_damage import Damage, scan_segment
-from raftd.storage.segment_format import SEGMENT_HEADER_BYTES, encode_batch
-from raftd.storage.vote import VOTE_FILES, Identity
+from raftd.storage.segment_format import (
+    MIN_ENTRIES_BYTES,
+    SEGMENT_HEADER_BYTES,
+    encode_batch,
+    read_batch_header,
+)
+from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
 from tests.storage.harness import (
     DATA,
     ID,
@@ -193,6 +199,27 @@ def test_zeros_elsewhere_in_the_batch_do_not_explain_damage():
     damaged[ends[1] + 100] ^= 1
     damaged[2 * 1024 : 2 * 1024 + SECTOR_BYTES] = bytes(SECTOR_BYTES)
     assert scan(bytes(damaged)).damage is Damage.UNCERTAIN
+
+
+def test_zeros_directly_after_a_damaged_record_do_not_explain_it():
+    size = SECTOR_BYTES - SEGMENT_HEADER_BYTES - MIN_ENTRIES_BYTES
+    data, _ = encode_segment([[entry(1, data=b"a" * size), entry(2, data=b"b" * 2_000)]])
+    damaged = data[: SECTOR_BYTES - 1] + b"?" + bytes(SECTOR_BYTES) + data[2 * SECTOR_BYTES :]
+    assert scan(damaged).damage is Damage.UNCERTAIN
+
+
+@pytest.mark.parametrize(("segment_id", "shift"), [(ID[::-1], 0), (ID, 1)])
+def test_batch_of_another_segment_or_offset_is_invalid(segment_id, shift):
+    data, _ = encode_segment([])
+    stray, _ = encode_batch(segment_id, len(data) + shift, 7, [entry(1)])
+    assert read_batch_header(data + stray, ID, len(data)) is None
+
+
+def test_file_view_reads_data_before_its_current_block():
+    disk = Machine().disk
+    disk.open("file").write(0, b"0123456789")
+    view = FileView(disk, "file", block_bytes=4)
+    assert (view[6:8], view[1:3]) == (b"67", b"12")
 
 
 def test_batch_that_does_not_follow_the_previous_one_is_invalid():
@@ -476,6 +503,51 @@ def test_only_voter_removes_an_uncertain_tail_with_a_warning():
     opened = machine.start(is_only_voter=True)
     assert not opened.identity.uncertain
     assert "no other node has a copy" in opened.notes[1].text
+
+
+def test_only_voter_keeps_a_copy_of_an_uncertain_tail_on_a_nearly_full_disk():
+    machine = Machine()
+    machine.start(is_only_voter=True)
+    corrupt_acknowledged_batch(machine)
+    machine.disk.free = lambda path: 1 << 20
+    assert "saved a copy" in machine.start(is_only_voter=True).notes[1].text
+
+
+def test_segment_that_may_not_be_read_is_not_taken_for_damage():
+    machine = Machine(limits=Limits(segment_bytes=100))
+    machine.start()
+    machine.write([entry(1)])
+    machine.write([entry(2)])
+    read_at, oldest = machine.disk.read_at, machine.segment(0)
+
+    def read_unless_oldest(path, offset, size):
+        if path == oldest:
+            raise OSError(errno.EACCES, "permission denied")
+        return read_at(path, offset, size)
+
+    machine.disk.read_at = read_unless_oldest
+    with pytest.raises(PermissionError):
+        machine.power_cycle()
+
+
+def test_replaced_term_is_not_recovered():
+    machine = Machine()
+    machine.start()
+    for item in (entry(1), entry(2, term=3), entry(2, term=2)):
+        machine.write([item])
+    assert machine.power_cycle().term_starts == [(1, 1), (2, 2)]
+
+
+def test_close_waits_until_the_end_of_the_log_is_recorded():
+    machine = Machine()
+    machine.start()
+    machine.write([entry(1)])
+    machine.worker.hold = True
+    recorded = []
+    machine.store.close(lambda: recorded.append(VoteFile(machine.disk, DATA).read().log_end.index))
+    while machine.worker.jobs:
+        machine.worker.step()
+    assert recorded == [1]
 
 
 def test_damage_before_a_seal_is_corruption():
@@ -810,6 +882,14 @@ def test_nodes_with_a_common_parent_directory_can_start_at_the_same_time(tmp_pat
     monkeypatch.setattr("os.mkdir", another_was_quicker)
     RealFileSystem().make_directory(str(tmp_path / "data" / "1"))
     assert (tmp_path / "data" / "1").is_dir()
+
+
+def test_parent_of_a_new_or_existing_directory_is_synced(tmp_path, monkeypatch):
+    fs, synced = RealFileSystem(), []
+    monkeypatch.setattr(fs, "sync_directory", synced.append)
+    for _ in range(2):
+        fs.make_directory(f"{tmp_path}/a/b")
+    assert synced == [str(tmp_path), f"{tmp_path}/a", f"{tmp_path}/a"]
 
 
 def test_store_works_on_the_real_file_system(tmp_path):

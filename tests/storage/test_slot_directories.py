@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from random import Random
 from unittest.mock import Mock
 
@@ -72,3 +73,43 @@ def test_only_removed_data_of_the_same_cluster_is_deleted(restart, tmp_path):
     assign(restart(), 202)
     restart().delete_removed(b"a")
     assert {path.name for path in tmp_path.iterdir()} == {"202", "removed-2-62-2"}
+
+
+def test_directory_of_another_slot_is_not_used(restart, tmp_path):
+    assign(SlotDirectories(str(tmp_path), 3), 3)
+    assert restart().find() is None
+
+
+def test_two_directories_of_one_slot_are_rejected(restart, tmp_path):
+    assign(restart(), 2)
+    shutil.copytree(tmp_path / "2", tmp_path / "102")
+    with pytest.raises(StorageError, match="belong to the same slot"):
+        restart().find()
+
+
+def test_renamed_directory_is_rejected(restart, tmp_path):
+    assign(restart(), 2)
+    (tmp_path / "2").rename(tmp_path / "102")
+    with pytest.raises(StorageError, match="contains the data of node 2"):
+        restart().read_identity()
+
+
+def test_directory_of_a_member_is_not_set_aside(restart):
+    identity = assign(restart(), 2)
+    restart().prepare(RANDOM)
+    assert restart().read_identity() == identity
+
+
+def test_directory_with_a_damaged_vote_file_may_hold_data(restart, tmp_path):
+    (tmp_path / "3").mkdir()
+    (tmp_path / "3/vote.a").write_bytes(b"raftd")
+    assert restart().find_data("any cluster") == [f"{tmp_path}/3"]
+
+
+@pytest.mark.parametrize("name", ["log", "snap"])
+def test_retired_directory_with_entries_is_kept(restart, tmp_path, name):
+    restart().assign(replace(restart().prepare(RANDOM), node=2, is_retired=True))
+    (tmp_path / "2" / name).mkdir()
+    (tmp_path / "2" / name / "file").touch()
+    restart().prepare(RANDOM)
+    assert (tmp_path / "removed-2--2" / name / "file").exists()

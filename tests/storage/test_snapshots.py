@@ -137,6 +137,79 @@ def test_snapshot_from_another_cluster_is_rejected():
         machine.start()
 
 
+def test_snapshot_from_an_earlier_cluster_of_the_same_name_is_rejected():
+    machine = Machine()
+    machine.start()
+    machine.store.update_identity(lambda: None, cluster_id=b"new")
+    written(machine, b"".join(encode(META, PIECES)))
+    with pytest.raises(StorageError, match="contains a snapshot from another cluster"):
+        machine.power_cycle()
+
+
+def test_log_that_ends_before_a_damaged_snapshot_does_not_replace_it():
+    machine = Machine()
+    machine.start()
+    machine.write([entry(1), entry(2)])
+    written(machine, b"".join(encode(META, PIECES))[:-1])
+    with pytest.raises(CorruptionError, match="the snapshot is damaged"):
+        machine.power_cycle()
+
+
+def test_log_that_begins_after_a_gap_is_rejected():
+    machine = Machine()
+    machine.start()
+    machine.write([entry(5)])
+    written(machine, b"".join(encode(META, PIECES)))
+    with pytest.raises(CorruptionError, match=r"newest snapshot \(3\) and the log \(5\)"):
+        machine.power_cycle()
+
+
+def test_r29_log_that_ends_before_the_snapshot_is_replaced_at_startup():
+    machine = Machine()
+    machine.start()
+    machine.write([entry(1), entry(2)])
+    written(machine, b"".join(encode(META, PIECES)))
+    assert machine.power_cycle().term_starts == []
+    machine.write([entry(4)])
+    assert machine.power_cycle().entries == [entry(4)]
+
+
+def test_voters_in_the_snapshot_decide_whether_a_damaged_tail_is_uncertain():
+    machine = Machine()
+    machine.start(is_only_voter=True)
+    machine.write([entry(index) for index in (1, 2, 3)])
+    taken(machine, 3)
+    machine.write([entry(4)])
+    machine.disk.crash()
+    machine.corrupt_last_batch(3)
+    assert machine.start(is_only_voter=True).identity.uncertain
+
+
+def test_segments_that_a_crash_has_left_after_a_purge_are_ignored():
+    machine = compacted()
+    machine.store.update_identity(lambda: None, first_segment=8)
+    opened = machine.power_cycle()
+    assert (opened.term_starts, machine.store.damaged_segments) == ([(8, 1)], set())
+
+
+def test_purge_does_not_report_the_entries_of_the_open_segment():
+    machine = Machine()
+    machine.start()
+    machine.write([entry(1), entry(2)])
+    machine.store.end_segment()
+    machine.write([entry(3)])
+    taken(machine, 3)
+    assert machine.store.purge(3) == 2
+
+
+def test_snapshot_replaces_one_with_the_same_index():
+    machine = compacted()
+    snapshots = machine.store.snapshots
+    meta = msgspec.structs.replace(META, index=8)
+    snapshots.take(meta, lambda: iter([b"other"]), ENOUGH, lambda snapshot, reason: None)
+    assert snapshots.newest == SnapshotReader(machine.disk, *snapshots.list_newest_files()).verify()
+
+
 def test_snapshot_with_a_wrong_file_name_is_rejected():
     machine = Machine()
     machine.start()
@@ -257,6 +330,32 @@ def test_entries_replaced_before_their_write_are_not_written(again, mark_bytes):
         assert fetched(machine, first)[0] == (first, 2)
 
 
+@pytest.mark.parametrize("again", [False, True])
+def test_replaced_last_entry_is_not_read_for_a_follower(again):
+    machine = Machine(limits=Limits(append_bytes=1))
+    machine.start()
+    machine.write([entry(1), entry(2)])
+    machine.write([entry(2, term=2)])
+    if again:
+        assert machine.power_cycle().term_starts == [(1, 1), (2, 2)]
+    assert fetched(machine, 2) == [(2, 2)]
+
+
+def test_entries_are_read_after_the_earlier_segments_are_purged():
+    assert fetched(compacted(), 9) == [(9, 1), (10, 1)]
+
+
+def test_single_entry_replaced_before_its_write_is_not_written():
+    machine = Machine()
+    machine.start()
+    machine.worker.hold = True
+    for item in (entry(1), entry(2), entry(2, term=2)):
+        machine.write([item])
+    while machine.worker.jobs:
+        machine.worker.step()
+    assert scanned(machine) == [entry(1), entry(2, term=2)]
+
+
 def test_old_batch_that_replaces_its_own_entries_is_in_the_sparse_index():
     name = b"i" * 16
     header = segment_header(1, name, 0)
@@ -368,6 +467,20 @@ def test_snapshot_from_the_leader_replaces_the_log():
     opened = machine.power_cycle()
     assert opened.base.index == 3
     assert [item.index for item in opened.entries] == [4]
+
+
+def test_received_snapshot_is_not_discarded_while_it_is_needed_or_being_verified():
+    machine = Machine()
+    machine.start()
+    data, incoming = b"".join(encode(META, PIECES)), machine.store.incoming
+    receive(machine, data, of(data))
+    incoming.discard(META.index - 1)
+    assert incoming.is_complete(of(data))
+    machine.store.snapshots._worker.hold = True
+    incoming.verify(lambda meta: None)
+    incoming.discard(META.index)
+    assert incoming.is_receiving
+    assert not incoming.is_complete(of(data))
 
 
 def test_chunk_with_a_wrong_offset_is_not_stored():

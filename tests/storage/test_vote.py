@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from typing import get_type_hints
 
 import msgspec
@@ -9,7 +10,7 @@ import pytest
 
 from raftd.errors import CorruptionError
 from raftd.raft.ready import HardState
-from raftd.storage.vote import ClockReadings, Identity, decode_slot, encode_slot
+from raftd.storage.vote import ClockReadings, Identity, VoteFile, decode_slot, encode_slot
 from tests.storage.harness import DATA, Machine, PowerFailure, working
 
 
@@ -186,3 +187,43 @@ def test_vote_read_after_a_failed_fsync_is_made_durable():
                     failing_sync,
                     crash_at,
                 )
+
+
+@pytest.mark.parametrize("errors", [[errno.EMFILE], [errno.EIO, errno.EIO]])
+def test_read_error_counts_as_damage_only_for_a_bad_sector_in_one_slot(errors):
+    machine, remaining = Machine(), list(errors)
+    machine.start()
+
+    def fault(operation: str) -> None:
+        if remaining:
+            raise OSError(remaining.pop(), "the read fails")
+
+    machine.disk.fault = fault
+    with pytest.raises(OSError, match="the read fails"):
+        VoteFile(machine.disk, DATA).read()
+
+
+@pytest.mark.parametrize("slot", ["vote.a", "vote.b"])
+def test_scrub_rewrites_a_damaged_slot(slot):
+    machine, path, repaired = Machine(), f"{DATA}/{slot}", []
+    machine.start()
+    record = machine.disk.read(path)
+    machine.disk.truncate(path, 30)
+    machine.store.scrub_vote_file(repaired.extend)
+    machine.disk.crash()
+    assert (repaired, machine.disk.read(path)) == ([path], record)
+
+
+@pytest.mark.parametrize("slot", ["vote.a", "vote.b"])
+def test_repair_makes_both_slots_durable_if_they_differ(slot):
+    """Slot a may be only in the page cache, after a failed fsync."""
+    machine = Machine()
+    machine.start()
+    machine.disk.files[f"{DATA}/vote.a"].durable.clear()
+    machine.disk.truncate(f"{DATA}/{slot}", 0)
+    vote = VoteFile(machine.disk, DATA)
+    identity = vote.read()
+    vote.repair(identity)
+    machine.disk.crash()
+    for name in ("vote.a", "vote.b"):
+        assert decode_slot(machine.disk.read(f"{DATA}/{name}")) == (1, identity)
