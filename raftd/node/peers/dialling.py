@@ -22,3 +22,18 @@ def find_peers_to_dial(
     known = sorted(addresses.keys() & {*members, config.node})
     current = {(addresses[peer].host, addresses[peer].peer): peer for peer in known}
     return {peer: addresses[peer] for peer in current.values() if peer < config.node}
+
+
+def find_peers_to_probe(
+    config: NodeConfig, configuration: Configuration
+) -> dict[int, MemberAddress]:
+    """Return the addresses of the members that should connect to this node, but may not know it.
+
+    A member that lags may not know that this node was added, and no member dials a removed node.
+    With slots, new nodes have the highest ids, and join requests reveal a removal.
+    """
+    if config.has_slots:
+        return {}
+    return {
+        peer: address for peer, address in configuration.addresses.items() if peer > config.node
+    }

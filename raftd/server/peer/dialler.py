@@ -12,14 +12,16 @@ from twisted.logger import Logger
 from raftd.common.addresses import format_address
 from raftd.common.clock import Reactor
 from raftd.node.config import NodeConfig
-from raftd.node.peers.dialling import find_peers_to_dial
+from raftd.node.peers.dialling import find_peers_to_dial, find_peers_to_probe
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.server.network import Network
-from raftd.server.peer.protocol import PeerService, PeerTransport, dial
+from raftd.server.peer.protocol import PeerFactory, PeerService, PeerTransport, dial
 from raftd.server.runtime.periodic import PollingService
 
 #: Seconds between log messages while no leader is known.
 NO_LEADER_REMINDER_S = 10.0
+#: Seconds between attempts to reach a member that has not connected to this node.
+PROBE_S = 5.0
 #: Seconds that a removed node keeps running, so that its peers learn that the removal is committed.
 REMOVAL_GRACE_S = 0.5
 
@@ -45,6 +47,7 @@ class Links(service.MultiService):
         self._reactor = reactor
         self._diallers: dict[int, tuple[MemberAddress, PeerService]] = {}
         PollingService(reactor, NO_LEADER_REMINDER_S, self._log_no_leader).setServiceParent(self)
+        PollingService(reactor, PROBE_S, self._probe_members).setServiceParent(self)
 
     def startService(self) -> None:
         super().startService()
@@ -72,6 +75,18 @@ class Links(service.MultiService):
     def _stop_dialling(self, dialler: PeerService) -> None:
         if dialler.parent is not None:  # this node may have stopped in the meantime
             defer.maybeDeferred(dialler.disownServiceParent)
+
+    async def _probe_members(self) -> None:
+        """Connect once to each member that has not connected to this node.
+
+        A lost connection is not reopened, so it cannot displace the member's own repeatedly.
+        """
+        peers = self._peers
+        configuration = peers.node.raft.membership.latest
+        for peer, address in find_peers_to_probe(self._config, configuration).items():
+            if self.running and not peers.is_connected(peer):
+                endpoint = self._network.create_endpoint(address, lambda: 0)
+                await endpoint.connect(PeerFactory(peers, peer)).addErrback(lambda failure: None)
 
     def _check_own_address(self, configuration: Configuration) -> None:
         known, own = (
