@@ -88,7 +88,8 @@ class ProcessService(service.MultiService):
                     self.config, node, self._directories, self._reactor, self._replace_newcomer
                 )
             node, voters = identity.node, identity.voters
-        return RaftdService(self.config, node, self._reactor, voters)
+        inherits = voters is not None and self._find_changes is None  # --join without a file
+        return RaftdService(self.config, node, self._reactor, voters, inherits_settings=inherits)
 
     async def _replace_newcomer(self, identity: Identity) -> None:
         try:

@@ -80,8 +80,8 @@ class RaftdService(service.MultiService):
     """The service that runs `node` as configured in `config`.
 
     `voters` lists the voters of an existing cluster, or is None to bootstrap from `config`.
-    Creating or starting the service can raise CannotListenError, ConfigError, StorageError or
-    OSError.
+    `inherits_settings` is as in `NodeConfig`. Creating or starting the service can raise
+    CannotListenError, ConfigError, StorageError or OSError.
     """
 
     _log = Logger("raftd")
@@ -93,6 +93,7 @@ class RaftdService(service.MultiService):
         reactor: Reactor,
         voters: tuple[int, ...] | None = None,
         limits: Limits = LIMITS,
+        inherits_settings: bool = False,
     ) -> None:
         super().__init__()
         self.setName("raftd")
@@ -123,6 +124,7 @@ class RaftdService(service.MultiService):
             has_slots=config.auto_membership is not None,
             has_default_job_size=config.max_job_size is None,
             max_memory_bytes=self._memory_limit.size_bytes,
+            inherits_settings=inherits_settings,
         )
         owner = Identity(node, config.cluster, voters)
         directory = f"{config.data}/{node}"

@@ -21,7 +21,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
     highest supported feature level. `costs` must be the same on all nodes. `has_slots` means that
     the cluster assigns node ids (`auto_membership`). `has_default_job_size` means that
     `max_job_size` is not set in the configuration file. `max_memory_bytes` limits the estimated
-    size of the state; 0 means no limit.
+    size of the state; 0 means no limit. `inherits_settings` means that the node has joined without
+    a configuration file, so its `settings` are only defaults.
     """
 
     node: int
@@ -39,6 +40,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     has_slots: bool = False
     has_default_job_size: bool = False
     max_memory_bytes: int = 0
+    inherits_settings: bool = False
 
     def choose_settings(self, machine: StateMachine) -> Settings:
         """Return the settings that this node proposes as the leader of a cluster in this state.
@@ -46,6 +48,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
         The default job size of older nodes is kept until all nodes are upgraded. Otherwise, the
         limit would change with each leader.
         """
+        if self.inherits_settings and machine.settings_index:
+            return machine.settings
         if (
             self.has_default_job_size
             and machine.level < BODY_FILES_LEVEL

@@ -92,3 +92,18 @@ def test_slow_client_can_receive_a_job_for_each_pending_reserve(listeners, monke
     line.protocol.send(b"x")
     assert line.wait(10) == b"x"
     assert not line.is_closed
+
+
+def test_leader_that_joined_without_a_file_keeps_the_settings():
+    lines = []
+    cluster = SimCluster(3, log=lines.append)
+    settings = Settings(4_000_000, 60_000)
+    for node in (1, 2):
+        start(cluster, node, settings=settings)
+    start(cluster, 3, inherits_settings=True, **DEFAULTS)
+    for node in (1, 3):
+        lines.clear()
+        cluster[cluster.leader].administer(TransferLeadership(node), lambda result: None)
+        cluster.run(600)
+        assert (cluster.leader, cluster[node].machine.settings) == (node, settings)
+    assert not [line for line in lines if "max_job_size" in line]
