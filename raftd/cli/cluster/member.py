@@ -107,7 +107,6 @@ def _member_fields(configuration: Configuration, node: int) -> dict[str, object]
 
 
 def _request_members(cluster: ClusterClient) -> Members:
-
     return cluster.request(MembersRequest(1), Members)
 
 
@@ -252,10 +251,9 @@ def member_replace(
 ) -> None:
     """Add the node NEW, wait until it has caught up and is a voter, then remove OLD.
 
-    Start NEW with --join before you run this command. Alternatively, specify its address with
-    --host and --peer and, while the command waits, start NEW with a configuration file that lists
-    all nodes. If OLD is not running, NEW can have the same address: in this case, OLD is removed
-    first.
+    Specify the address of NEW with --host and --peer, unless it is already a learner. While the
+    command waits, start NEW with --join, or with a configuration file that lists all nodes. If OLD
+    is not running, NEW can have the same address: in this case, OLD is removed first.
 
     If the command is interrupted, run it again.
     """
@@ -283,8 +281,7 @@ def member_replace(
     else:
         if host is None or peer is None:
             raise CommandRefused(
-                f"node {new} is not a member: start it with --join, or specify its address "
-                "with --host and --peer"
+                f"node {new} is not a member: specify its address with --host and --peer"
             )
         address = configuration.addresses.get(old)
         if not is_replaced and address is not None and (address.host, address.peer) == (host, peer):
