@@ -189,7 +189,7 @@ def test_member_replace_replaces_a_lost_node(tmp_path: Path):
                 ("3", "2", *config),
                 "node 2 is already a voter: to remove node 3, run `raftd member remove 3`",
             ),
-            (("3", "4", *config), "node 4 is not a member: start it with --join"),
+            (("3", "4", *config), "node 4 is not a member: specify its address"),
         ):
             refused = run("member", "replace", *arguments)
             assert (refused.returncode, reason in refused.stderr) == (1, True), refused.stderr
