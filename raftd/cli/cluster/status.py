@@ -231,24 +231,12 @@ def _with_failures(status: Status, failures: object) -> DetailedStatus:
     fields = msgspec.structs.asdict(status)
     if not isinstance(failures, SnapshotFailures):
         return DetailedStatus(**fields)
+    details = msgspec.structs.asdict(failures)
     return DetailedStatus(
         **fields,
+        **{name: details[name] for name in DetailedStatus.__struct_fields__ if name in details},
         snapshot_failures=failures.count,
         snapshot_failing_s=failures.failing_ms / 1_000,
-        peer_problems=failures.peer_problems,
-        memory_bytes=failures.memory_bytes,
-        max_memory_bytes=failures.max_memory_bytes,
-        is_memory_low=failures.is_memory_low,
-        blocked_jobs=failures.blocked_jobs,
-        kept_bytes=failures.kept_bytes,
-        limit_node=failures.limit_node,
-        limit_bytes=failures.limit_bytes,
-        is_allowance_used_up=failures.is_allowance_used_up,
-        is_disk_full=failures.is_disk_full,
-        is_diverged=failures.is_diverged,
-        disputed_with=failures.disputed_with,
-        disk_limit_bytes=failures.disk_limit_bytes,
-        largest=failures.largest,
     )
 
 
