@@ -43,6 +43,7 @@ _RULES: dict[str, tuple[str, bool]] = {
     "bench": ("testing", False),
     "lab": ("testing client pki.authority wire.client schema", False),
     "lab.sim": (f"client.core client.retry {_NODE}", True),
+    "lab.sim_runner": ("lab.sim", False),
     "lab.chaos": (f"{_LOCAL_CLUSTERS} lab.sim client {_NODE}", True),
     "lab.bench": (f"{_LOCAL_CLUSTERS} lab.chaos client {_NODE}", True),
     "cli": (

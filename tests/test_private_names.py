@@ -76,7 +76,7 @@ USED = [
     ("raftd.taskiq", "taskiq:SimpleRetryMiddleware", ("_retries",)),
     ("raftd.taskiq", "taskiq:SmartRetryMiddleware", ("_retries",)),
     ("raftd.dramatiq", "dramatiq.results:ResultBackend", ("_store",)),
-    ("raftd.cli.testing.sim_runner", "concurrent.futures:ProcessPoolExecutor", ("_processes",)),
+    ("raftd.lab.sim_runner", "concurrent.futures:ProcessPoolExecutor", ("_processes",)),
 ]
 FRAMEWORKS = ("celery", "django", "dramatiq", "kombu", "taskiq")
 #: Modules whose framework is not installed.

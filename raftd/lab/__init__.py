@@ -1,7 +1,7 @@
 """The tools that test and measure raftd. No node, client or worker imports them.
 
 - `sim/` runs a whole cluster in one process, with simulated time, disks and network. A seed
-  reproduces a run (`raftd sim`).
+  reproduces a run. `sim_runner.py` runs many seeds (`raftd sim`).
 - `chaos/` injects faults into real node processes, and checks what their clients saw
   (`raftd chaos`).
 - `bench/` measures raftd and other queues (`raftd bench`).

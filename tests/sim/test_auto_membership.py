@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raftd.cli.testing.sim_runner import find_detecting_seed, run_seed
+from raftd.lab.sim_runner import find_detecting_seed, run_seed
 
 
 def test_seeds_have_no_violations():

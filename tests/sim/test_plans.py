@@ -11,10 +11,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftd.cli.testing.sim_runner import load_plan
 from raftd.errors import CommandRefused
 from raftd.lab.sim import mutants
 from raftd.lab.sim.seed import SeedRun
+from raftd.lab.sim_runner import load_plan
 
 PLANS = sorted((Path(__file__).parent / "plans").glob("*.json"))
 

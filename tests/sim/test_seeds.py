@@ -21,14 +21,14 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from raftd.cli.main import main
-from raftd.cli.testing import sim_runner
-from raftd.cli.testing.sim_runner import find_detecting_seed, run_seed
 from raftd.errors import CorruptionError
+from raftd.lab import sim_runner
 from raftd.lab.sim import mutants
 from raftd.lab.sim.minimise import minimise
 from raftd.lab.sim.mutants.focus import GENERAL
 from raftd.lab.sim.plan import draw, plan
 from raftd.lab.sim.seed import SeedRun
+from raftd.lab.sim_runner import find_detecting_seed, run_seed
 from raftd.schema import operations
 from raftd.schema.levels import FEATURE_LEVEL
 from tests.storage.crashes import check_all, crash_points, snapshot_received

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.cli.testing.sim_runner import find_detecting_seed
+from raftd.lab.sim_runner import find_detecting_seed
 
 
 @pytest.mark.parametrize(

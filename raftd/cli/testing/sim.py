@@ -73,7 +73,7 @@ def sim(
 
     Exit with status 1 if an invariant was violated or a mutant (an injected bug) was not detected.
     """
-    from raftd.cli.testing import sim_runner as simulations
+    from raftd.lab import sim_runner as simulations
     from raftd.lab.sim.mutants import MUTANTS, WITH_SLOTS
 
     if seed is None and plan is None and (trace or minimise):
