@@ -46,7 +46,7 @@ from raftd.client.brokers.support import (
 )
 from raftd.client.brokers.versions import check_imports
 from raftd.client.calls.arguments import traceback as format_traceback
-from raftd.client.errors import CONNECTION_ERRORS
+from raftd.client.errors import CONNECTION_ERRORS, describe_error
 
 with check_imports("dramatiq"):
     from dramatiq import Actor, Broker, Consumer, Message, MessageProxy, Middleware
@@ -294,7 +294,7 @@ class _Message(MessageProxy):
 
     def stuff_exception(self, exception: BaseException) -> None:
         super().stuff_exception(exception)
-        self.error = f"{type(exception).__name__}: {exception}"
+        self.error = describe_error(exception)
         self._traceback = format_traceback(exception)
         self._requests_retry = isinstance(exception, Retry) and exception.__context__ is None
 

@@ -80,6 +80,23 @@ def test_rejected_messages_are_buried_with_their_error(broker, worker, raftd):
         broker.join("rejected-actor", fail_fast=True)
 
 
+def test_message_is_retried_if_its_exception_has_no_text(broker, worker):
+    calls = []
+
+    class Rejected(Exception):
+        def __str__(self):
+            return 404
+
+    def work():
+        calls.append(None)
+        if len(calls) == 1:
+            raise Rejected
+
+    dramatiq.actor(work, broker=broker, queue_name="no-text", min_backoff=1).send()
+    broker.join("no-text", timeout=WAIT_MS, fail_fast=True)
+    assert len(calls) == 2
+
+
 def test_stopped_worker_returns_its_messages(broker, raftd):
     started, done = threading.Event(), []
 
