@@ -58,7 +58,7 @@ with check_imports("dramatiq"):
         QueueNotFound,
         Retry,
     )
-    from dramatiq.middleware import SkipMessage, TimeLimit
+    from dramatiq.middleware import ShutdownNotifications, SkipMessage, TimeLimit
     from dramatiq.results import ResultBackend, ResultFailure, ResultMissing, Results, ResultTimeout
     from dramatiq.results.backend import DEFAULT_TIMEOUT
 
@@ -130,9 +130,9 @@ class RaftdBroker(Broker):
         message.attempt.has_actor_ended = True
         if exception is None:
             message.attempt.error = None  # the actor has handled the error
-        # If the time limit interrupted middleware that waits to publish, the thread would exit.
+        # An interrupt in middleware that waits to publish would end the thread.
         for middleware in self.middleware:
-            if isinstance(middleware, TimeLimit):
+            if isinstance(middleware, (TimeLimit, ShutdownNotifications)):
                 middleware.after_process_message(self, message)
 
     def get_actor(self, actor_name: str) -> Actor:

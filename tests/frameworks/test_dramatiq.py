@@ -11,7 +11,7 @@ import pytest
 
 dramatiq = pytest.importorskip("dramatiq", reason="requires pip install 'raftd[dramatiq]'")
 
-from dramatiq.middleware import TimeLimit  # noqa: E402
+from dramatiq.middleware import ShutdownNotifications, TimeLimit  # noqa: E402
 from dramatiq.results import ResultFailure, ResultMissing, Results, ResultTimeout  # noqa: E402
 
 from raftd.client import Refused, TooLarge  # noqa: E402
@@ -262,6 +262,26 @@ def test_time_limit_does_not_interrupt_a_waiting_retry(broker, worker, raftd):
     raftd.delete_many(fillers)
     raftd.set_policy("limited", None)
     broker.join("limited", timeout=WAIT_MS, fail_fast=True)
+    assert len(calls) == 2
+
+
+def test_shutdown_does_not_interrupt_a_retry(broker, worker):
+    calls = []
+    (notifier,) = (item for item in broker.middleware if isinstance(item, ShutdownNotifications))
+
+    class Stop(dramatiq.Middleware):
+        def before_enqueue(self, broker, message, delay):
+            notifier.before_worker_shutdown(broker, worker)
+
+    def work():
+        calls.append(None)
+        if len(calls) == 1:
+            raise ValueError("again")
+
+    broker.add_middleware(Stop())
+    options = {"queue_name": "notified", "min_backoff": 1, "notify_shutdown": True}
+    dramatiq.actor(work, broker=broker, **options).send()
+    broker.join("notified", timeout=WAIT_MS, fail_fast=True)
     assert len(calls) == 2
 
 
