@@ -189,7 +189,7 @@ class RaftdBroker(Broker):
                 self.client,
                 message.queue_name,
                 message.encode(),
-                delay=(delay or 0) / 1000,
+                delay=max(delay or 0, 0) / 1000,
                 ttr=TASK_TTR_S,
                 key=str(uuid4()),
                 **self._find_job_options(message),

@@ -246,6 +246,7 @@ class _Outcome(TaskiqMiddleware):
 def _find_job_options(labels: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of a put that labels specify. Taskiq converts most labels to text."""
     options = {name: parse(labels[name]) for name, parse in _JOB_LABELS.items() if name in labels}
+    options["delay"] = max(options.get("delay", 0), 0)
     headers = {
         name.removeprefix(_HEADER_PREFIX): str(value)
         for name, value in labels.items()

@@ -140,6 +140,11 @@ def test_options_of_actors_and_messages_apply_to_their_jobs(broker, raftd):
     assert found == [("0", {"tenant": "17"}, 1.5, 64_536), ("", {}, None, 65_536)]
 
 
+def test_message_with_a_negative_delay_is_ready(broker, raftd):
+    broker.enqueue(dramatiq.Message("overdue", "remote", (), {}, {}), delay=-5)
+    assert raftd.stats("overdue").ready == 1
+
+
 def test_worker_can_consume_many_queues(broker, worker):
     names, done = {f"queue-{number}" for number in range(40)}, set()
 

@@ -105,6 +105,15 @@ def test_labels_apply_to_the_job(node_url, raftd):
     job.delete()
 
 
+def test_task_with_a_negative_delay_is_ready(node_url, raftd):
+    @RaftdBroker(node_url, tube="taskiq-overdue").task(delay=-5)
+    async def work():
+        pass
+
+    asyncio.run(work.kiq())
+    assert raftd.stats("taskiq-overdue").ready == 1
+
+
 def test_label_selects_the_tube(node_url, raftd):
     broker = RaftdBroker(node_url, tube="taskiq-own")
 
