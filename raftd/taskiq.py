@@ -70,6 +70,8 @@ log = logging.getLogger("raftd.taskiq")
 _JOB_LABELS = {"delay": float, "priority": int, "group": str, "time_limit": float}
 #: The prefix of the labels that are headers. A label cannot be a mapping.
 _HEADER_PREFIX = "header_"
+#: The label that `Context.requeue` adds to a task.
+_REQUEUE_LABEL = "X-Taskiq-requeue"
 #: A process id and an event loop.
 _ClientKey = tuple[int, asyncio.AbstractEventLoop]
 #: Running calls that finish a job. The event loop keeps only weak references to its tasks.
@@ -119,8 +121,8 @@ class _Attempt(TaskAttempt):
         self._runner: asyncio.Task[Any] | None = None
         #: The reason why Taskiq skips the message, from the start until it has found the task.
         self.skip_reason = ""
-        #: The id of the task, once its function has returned or raised an exception.
-        self.ended_id: str | None = None
+        #: The id of the task, once its function is about to start.
+        self.task_id: str | None = None
         #: The exception that the function has raised.
         self.exception: BaseException | None = None
         #: The task's name, its number of earlier attempts and its duration, once it has ended.
@@ -140,8 +142,18 @@ class _Attempt(TaskAttempt):
             self._running.add(self._job)
             self._job.start()
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the function has returned or raised an exception."""
+        return self._ending is not None
+
+    def is_replaced_by(self, message: BrokerMessage) -> bool:
+        """Return whether a message retries or requeues this task."""
+        is_own = message.task_id == self.task_id
+        return is_own and (self.has_ended or _REQUEUE_LABEL in message.labels)
+
     def function_ended(self, message: TaskiqMessage) -> None:
-        self.ended_id, duration_s = message.task_id, monotonic() - self._started_s
+        duration_s = monotonic() - self._started_s
         self._ending = message.task_name, message.labels.get("_retries"), duration_s
 
     def report(self) -> None:
@@ -188,18 +200,18 @@ class _Attempt(TaskAttempt):
     async def _finish(self, exception: BaseException | None) -> None:
         self.can_repeat = False
         self._running.discard(self._job)
-        if self.error is not None and self.ended_id is not None:
+        if self.error is not None and self.has_ended:
             text = report_unpublished(self._job.id, self.error)
             if is_temporary(self.error):
                 await self._job.fail(text, default_backoff=True, wait=False)
             else:
                 await self._job.bury(text, wait=False)
-        elif exception is not None:
+        elif exception is not None and not self.retry_id:
             await self._job.fail(exception, default_backoff=True, wait=False)
         elif self.skip_reason:
             await self._job.bury(self.skip_reason, wait=False)
         else:
-            self._is_report_due = self._ending is None
+            self._is_report_due = not self.has_ended
             await delete_reported(self._job, self._describe())
 
 
@@ -226,6 +238,11 @@ class _Message(AckableMessage):
 class _Outcome(TaskiqMiddleware):
     """Middleware that records how a task's function has ended, before other middleware runs."""
 
+    def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
+        if (attempt := _find_attempt()) is not None:
+            attempt.task_id = message.task_id
+        return message
+
     def on_error(
         self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException
     ) -> None:
@@ -237,7 +254,7 @@ class _Outcome(TaskiqMiddleware):
         if (attempt := _find_attempt()) is None:
             return
         attempt.check_acknowledgement(result.execution_time)
-        if attempt.ended_id is None:
+        if not attempt.has_ended:
             attempt.function_ended(message)
             attempt.error = None  # the function has handled the error
         attempt.report()
@@ -327,7 +344,7 @@ class RaftdBroker(AsyncBroker):
             id = await publish_async(
                 client, tube, message.message, ttr=TASK_TTR_S, key=str(uuid4()), **options
             )
-        if (attempt := _find_attempt()) is not None and attempt.ended_id == message.task_id:
+        if (attempt := _find_attempt()) is not None and attempt.is_replaced_by(message):
             attempt.error = None  # the retry publishes all messages again
             attempt.retry_id = id
 

@@ -11,7 +11,7 @@ import pytest
 
 pytest.importorskip("taskiq", reason="requires Taskiq: pip install 'raftd[taskiq]'")
 
-from taskiq import SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware, TaskiqResult
+from taskiq import Context, SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware, TaskiqResult
 from taskiq.api import run_receiver_task
 from taskiq.depends.progress_tracker import ProgressTracker
 from taskiq.exceptions import ResultGetError, SendTaskError
@@ -166,6 +166,30 @@ def run_worker(broker, tasks, condition):
     return asyncio.run(run())
 
 
+def is_empty(raftd, tube):
+    stats = raftd.stats(tube)
+    return not stats.ready + stats.reserved + stats.delayed + stats.buried
+
+
+@pytest.mark.parametrize("request_by", ["retry", "requeue"])
+def test_unacknowledged_task_is_replaced_by_its_retry(node_url, raftd, request_by):
+    tube, calls = f"taskiq-replaced-{request_by}", []
+    broker = RaftdBroker(node_url, tube=tube).with_middlewares(SimpleRetryMiddleware())
+
+    @broker.task(ack_type="manual", retry_on_error=True)
+    async def work(context: Context = TaskiqDepends()):
+        calls.append(None)
+        if len(calls) > 1:
+            await context.ack()
+        elif request_by == "requeue":
+            await context.requeue()
+        else:
+            raise ValueError("again")
+
+    run_worker(broker, [work], lambda: is_empty(raftd, tube))
+    assert len(calls) == 2
+
+
 @pytest.mark.parametrize("failing", ["pre_execute", "on_error", "post_execute", "manual"])
 def test_unacknowledged_tasks_fail_and_do_not_stall_the_worker(node_url, raftd, failing):
     def fail(*arguments):
@@ -213,11 +237,7 @@ def test_handled_publish_error_does_not_keep_the_task(node_url, raftd, handler):
             if len(calls) == 1:
                 await work.kiq("x" * 1_100_000)
 
-    def is_empty():
-        stats = raftd.stats(tube)
-        return not stats.ready + stats.reserved + stats.delayed + stats.buried
-
-    run_worker(broker, [work], is_empty)
+    run_worker(broker, [work], lambda: is_empty(raftd, tube))
     assert len(calls) == (1 if handler == "task" else 2)
 
 
