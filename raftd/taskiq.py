@@ -98,6 +98,17 @@ class _RunningJobs:
         self._tokens: set[int] = set()
         self._peak = 1
         jobs.set_concurrency(self._peak)
+        # At its end, `asyncio.run` cancels this together with the tasks, before any of them reacts.
+        self._lifetime = asyncio.create_task(asyncio.Event().wait())
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the subscription or its event loop is ending."""
+        return self._lifetime.cancelling() > 0
+
+    def stop(self) -> None:
+        self._lifetime.cancel()
+        self._jobs.stop()
 
     def add(self, job: AsyncJob) -> None:
         self._tokens.add(job.token)
@@ -152,6 +163,12 @@ class _Attempt(TaskAttempt):
         is_own = message.task_id == self.task_id
         return is_own and (self.has_ended or _REQUEUE_LABEL in message.labels)
 
+    def is_interrupted_by(self, exception: BaseException | None) -> bool:
+        """Return whether a stopping worker has cancelled the task, which then releases the job."""
+        is_reserved = self._acknowledged_s == inf
+        is_cancelled = isinstance(exception, asyncio.CancelledError)
+        return is_reserved and is_cancelled and self._running.is_stopping
+
     def function_ended(self, message: TaskiqMessage) -> None:
         duration_s = monotonic() - self._started_s
         self._ending = message.task_name, message.labels.get("_retries"), duration_s
@@ -188,9 +205,10 @@ class _Attempt(TaskAttempt):
 
     def _runner_ended(self, runner: asyncio.Task[Any]) -> None:
         """Finish the job of a task that has ended without an acknowledgement."""
-        if runner.cancelled():
-            return  # the worker is stopping, which releases the job
-        if (exception := runner.exception()) is not None:
+        exception = asyncio.CancelledError() if runner.cancelled() else runner.exception()
+        if self.is_interrupted_by(exception):
+            return
+        if exception is not None:
             log.error("job %d failed outside of its task", self._job.id, exc_info=exception)
         # Taskiq 0.12 does not acknowledge a message that it skips. A task that has succeeded may
         # still be acknowledged manually.
@@ -247,6 +265,8 @@ class _Outcome(TaskiqMiddleware):
         self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException
     ) -> None:
         if (attempt := _find_attempt()) is not None:
+            if attempt.is_interrupted_by(exception):
+                raise exception  # Taskiq would store a failure, and acknowledge the task
             attempt.function_ended(message)
             attempt.exception = exception
 
@@ -363,7 +383,7 @@ class RaftdBroker(AsyncBroker):
             except NotAuthorized as error:  # Taskiq would restart the process, and abort its tasks
                 log.error("cannot reserve jobs in tube %s: %s", self._tube, error)
             finally:
-                jobs.stop()
+                running.stop()
             await asyncio.sleep(REFUSED_RETRY_S)
 
 

@@ -208,6 +208,56 @@ def test_unacknowledged_tasks_fail_and_do_not_stall_the_worker(node_url, raftd, 
     assert raftd.peek_next(tube, "buried").error == "ValueError: broken"
 
 
+def test_task_fails_if_its_middleware_is_cancelled(node_url, raftd):
+    class Cancelled(TaskiqMiddleware):
+        def pre_execute(self, message):
+            raise asyncio.CancelledError
+
+    tube = "taskiq-cancelled-middleware"
+    broker = RaftdBroker(node_url, tube=tube).with_middlewares(Cancelled())
+
+    @broker.task
+    async def work():
+        pass
+
+    raftd.set_policy(tube, {"max_attempts": 1})
+    job = run_worker(broker, [work], lambda: raftd.peek_next(tube, "buried"))
+    assert job.error == "CancelledError"
+
+
+def test_task_that_cancels_itself_is_acknowledged(node_url, raftd):
+    tube, calls = "taskiq-aborted", []
+    broker = RaftdBroker(node_url, tube=tube)
+
+    @broker.task
+    async def work():
+        calls.append(None)
+        asyncio.current_task().cancel()
+        await asyncio.Event().wait()
+
+    run_worker(broker, [work], lambda: is_empty(raftd, tube))
+    assert len(calls) == 1
+
+
+def test_task_is_kept_if_its_event_loop_ends(node_url, raftd):
+    tube, started = "taskiq-interrupted", asyncio.Event()
+    broker = RaftdBroker(node_url, tube=tube).with_result_backend(RaftdResultBackend(node_url))
+
+    @broker.task
+    async def work():
+        started.set()
+        await asyncio.Event().wait()
+
+    async def run():
+        task, receiver = await work.kiq(), asyncio.create_task(run_receiver_task(broker))
+        await started.wait()
+        return task, receiver
+
+    task, _ = asyncio.run(run())
+    assert not asyncio.run(task.is_ready())
+    wait_for_states(raftd, tube, "ready")
+
+
 def test_task_is_buried_if_middleware_cannot_publish(node_url, raftd):
     """Taskiq only logs an exception from `post_save`."""
 
