@@ -70,6 +70,8 @@ log = logging.getLogger("raftd.taskiq")
 _JOB_LABELS = {"delay": float, "priority": int, "group": str, "time_limit": float}
 #: The prefix of the labels that are headers. A label cannot be a mapping.
 _HEADER_PREFIX = "header_"
+#: The label that `Context.requeue` adds to a task.
+_REQUEUE_LABEL = "X-Taskiq-requeue"
 #: A process id and an event loop.
 _ClientKey = tuple[int, asyncio.AbstractEventLoop]
 #: Running calls that finish a job. The event loop keeps only weak references to its tasks.
@@ -96,6 +98,17 @@ class _RunningJobs:
         self._tokens: set[int] = set()
         self._peak = 1
         jobs.set_concurrency(self._peak)
+        # At its end, `asyncio.run` cancels this together with the tasks, before any of them reacts.
+        self._lifetime = asyncio.create_task(asyncio.Event().wait())
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the subscription or its event loop is ending."""
+        return self._lifetime.cancelling() > 0
+
+    def stop(self) -> None:
+        self._lifetime.cancel()
+        self._jobs.stop()
 
     def add(self, job: AsyncJob) -> None:
         self._tokens.add(job.token)
@@ -119,8 +132,8 @@ class _Attempt(TaskAttempt):
         self._runner: asyncio.Task[Any] | None = None
         #: The reason why Taskiq skips the message, from the start until it has found the task.
         self.skip_reason = ""
-        #: The id of the task, once its function has returned or raised an exception.
-        self.ended_id: str | None = None
+        #: The id of the task, once its function is about to start.
+        self.task_id: str | None = None
         #: The exception that the function has raised.
         self.exception: BaseException | None = None
         #: The task's name, its number of earlier attempts and its duration, once it has ended.
@@ -140,8 +153,24 @@ class _Attempt(TaskAttempt):
             self._running.add(self._job)
             self._job.start()
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the function has returned or raised an exception."""
+        return self._ending is not None
+
+    def is_replaced_by(self, message: BrokerMessage) -> bool:
+        """Return whether a message retries or requeues this task."""
+        is_own = message.task_id == self.task_id
+        return is_own and (self.has_ended or _REQUEUE_LABEL in message.labels)
+
+    def is_interrupted_by(self, exception: BaseException | None) -> bool:
+        """Return whether a stopping worker has cancelled the task, which then releases the job."""
+        is_reserved = self._acknowledged_s == inf
+        is_cancelled = isinstance(exception, asyncio.CancelledError)
+        return is_reserved and is_cancelled and self._running.is_stopping
+
     def function_ended(self, message: TaskiqMessage) -> None:
-        self.ended_id, duration_s = message.task_id, monotonic() - self._started_s
+        duration_s = monotonic() - self._started_s
         self._ending = message.task_name, message.labels.get("_retries"), duration_s
 
     def report(self) -> None:
@@ -176,9 +205,10 @@ class _Attempt(TaskAttempt):
 
     def _runner_ended(self, runner: asyncio.Task[Any]) -> None:
         """Finish the job of a task that has ended without an acknowledgement."""
-        if runner.cancelled():
-            return  # the worker is stopping, which releases the job
-        if (exception := runner.exception()) is not None:
+        exception = asyncio.CancelledError() if runner.cancelled() else runner.exception()
+        if self.is_interrupted_by(exception):
+            return
+        if exception is not None:
             log.error("job %d failed outside of its task", self._job.id, exc_info=exception)
         # Taskiq 0.12 does not acknowledge a message that it skips. A task that has succeeded may
         # still be acknowledged manually.
@@ -188,18 +218,18 @@ class _Attempt(TaskAttempt):
     async def _finish(self, exception: BaseException | None) -> None:
         self.can_repeat = False
         self._running.discard(self._job)
-        if self.error is not None and self.ended_id is not None:
+        if self.error is not None and self.has_ended:
             text = report_unpublished(self._job.id, self.error)
             if is_temporary(self.error):
                 await self._job.fail(text, default_backoff=True, wait=False)
             else:
                 await self._job.bury(text, wait=False)
-        elif exception is not None:
+        elif exception is not None and not self.retry_id:
             await self._job.fail(exception, default_backoff=True, wait=False)
         elif self.skip_reason:
             await self._job.bury(self.skip_reason, wait=False)
         else:
-            self._is_report_due = self._ending is None
+            self._is_report_due = not self.has_ended
             await delete_reported(self._job, self._describe())
 
 
@@ -226,10 +256,17 @@ class _Message(AckableMessage):
 class _Outcome(TaskiqMiddleware):
     """Middleware that records how a task's function has ended, before other middleware runs."""
 
+    def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
+        if (attempt := _find_attempt()) is not None:
+            attempt.task_id = message.task_id
+        return message
+
     def on_error(
         self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException
     ) -> None:
         if (attempt := _find_attempt()) is not None:
+            if attempt.is_interrupted_by(exception):
+                raise exception  # Taskiq would store a failure, and acknowledge the task
             attempt.function_ended(message)
             attempt.exception = exception
 
@@ -237,7 +274,7 @@ class _Outcome(TaskiqMiddleware):
         if (attempt := _find_attempt()) is None:
             return
         attempt.check_acknowledgement(result.execution_time)
-        if attempt.ended_id is None:
+        if not attempt.has_ended:
             attempt.function_ended(message)
             attempt.error = None  # the function has handled the error
         attempt.report()
@@ -246,6 +283,7 @@ class _Outcome(TaskiqMiddleware):
 def _find_job_options(labels: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of a put that labels specify. Taskiq converts most labels to text."""
     options = {name: parse(labels[name]) for name, parse in _JOB_LABELS.items() if name in labels}
+    options["delay"] = max(options.get("delay", 0), 0)
     headers = {
         name.removeprefix(_HEADER_PREFIX): str(value)
         for name, value in labels.items()
@@ -326,7 +364,7 @@ class RaftdBroker(AsyncBroker):
             id = await publish_async(
                 client, tube, message.message, ttr=TASK_TTR_S, key=str(uuid4()), **options
             )
-        if (attempt := _find_attempt()) is not None and attempt.ended_id == message.task_id:
+        if (attempt := _find_attempt()) is not None and attempt.is_replaced_by(message):
             attempt.error = None  # the retry publishes all messages again
             attempt.retry_id = id
 
@@ -345,7 +383,7 @@ class RaftdBroker(AsyncBroker):
             except NotAuthorized as error:  # Taskiq would restart the process, and abort its tasks
                 log.error("cannot reserve jobs in tube %s: %s", self._tube, error)
             finally:
-                jobs.stop()
+                running.stop()
             await asyncio.sleep(REFUSED_RETRY_S)
 
 

@@ -11,7 +11,7 @@ import pytest
 
 dramatiq = pytest.importorskip("dramatiq", reason="requires pip install 'raftd[dramatiq]'")
 
-from dramatiq.middleware import TimeLimit  # noqa: E402
+from dramatiq.middleware import ShutdownNotifications, TimeLimit  # noqa: E402
 from dramatiq.results import ResultFailure, ResultMissing, Results, ResultTimeout  # noqa: E402
 
 from raftd.client import Refused, TooLarge  # noqa: E402
@@ -80,6 +80,23 @@ def test_rejected_messages_are_buried_with_their_error(broker, worker, raftd):
         broker.join("rejected-actor", fail_fast=True)
 
 
+def test_message_is_retried_if_its_exception_has_no_text(broker, worker):
+    calls = []
+
+    class Rejected(Exception):
+        def __str__(self):
+            return 404
+
+    def work():
+        calls.append(None)
+        if len(calls) == 1:
+            raise Rejected
+
+    dramatiq.actor(work, broker=broker, queue_name="no-text", min_backoff=1).send()
+    broker.join("no-text", timeout=WAIT_MS, fail_fast=True)
+    assert len(calls) == 2
+
+
 def test_stopped_worker_returns_its_messages(broker, raftd):
     started, done = threading.Event(), []
 
@@ -121,6 +138,11 @@ def test_options_of_actors_and_messages_apply_to_their_jobs(broker, raftd):
     jobs = raftd.find("actors")
     found = [(job.group, job.headers, job.time_limit, job.priority) for job in jobs]
     assert found == [("0", {"tenant": "17"}, 1.5, 64_536), ("", {}, None, 65_536)]
+
+
+def test_message_with_a_negative_delay_is_ready(broker, raftd):
+    broker.enqueue(dramatiq.Message("overdue", "remote", (), {}, {}), delay=-5)
+    assert raftd.stats("overdue").ready == 1
 
 
 def test_worker_can_consume_many_queues(broker, worker):
@@ -245,6 +267,26 @@ def test_time_limit_does_not_interrupt_a_waiting_retry(broker, worker, raftd):
     raftd.delete_many(fillers)
     raftd.set_policy("limited", None)
     broker.join("limited", timeout=WAIT_MS, fail_fast=True)
+    assert len(calls) == 2
+
+
+def test_shutdown_does_not_interrupt_a_retry(broker, worker):
+    calls = []
+    (notifier,) = (item for item in broker.middleware if isinstance(item, ShutdownNotifications))
+
+    class Stop(dramatiq.Middleware):
+        def before_enqueue(self, broker, message, delay):
+            notifier.before_worker_shutdown(broker, worker)
+
+    def work():
+        calls.append(None)
+        if len(calls) == 1:
+            raise ValueError("again")
+
+    broker.add_middleware(Stop())
+    options = {"queue_name": "notified", "min_backoff": 1, "notify_shutdown": True}
+    dramatiq.actor(work, broker=broker, **options).send()
+    broker.join("notified", timeout=WAIT_MS, fail_fast=True)
     assert len(calls) == 2
 
 
