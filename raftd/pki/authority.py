@@ -121,9 +121,9 @@ def new_client(
 def create_revocation_list(
     authority: CertifiedKey,
     certificates: Iterable[x509.Certificate],
-    previous: x509.CertificateRevocationList | None,
+    previous: Iterable[x509.RevokedCertificate] | None,
 ) -> bytes:
-    """Return a PEM revocation list that adds `certificates` to the previous list."""
+    """Return a PEM revocation list that adds `certificates` to the `previous` entries."""
     now = datetime.now(UTC)
     entries = {entry.serial_number: entry for entry in previous or ()}
     for certificate in certificates:
@@ -247,24 +247,17 @@ def read_revocation_lists(directory: Path) -> list[x509.CertificateRevocationLis
     return read_crls(path) if path.exists() else []
 
 
-def find_own_list(
-    directory: Path, authority: CertifiedKey
-) -> x509.CertificateRevocationList | None:
-    """Return the authority's list in crl.pem, or None. Raises RaftdError."""
-    lists = read_revocation_lists(directory)
-    return next((crl for crl in lists if crl.issuer == authority.certificate.subject), None)
-
-
 def update_revocation_list(
     directory: Path, authority: CertifiedKey, certificates: Iterable[x509.Certificate] = ()
 ) -> None:
-    """Renew the authority's list in crl.pem, and add `certificates` to it. Raises RaftdError."""
-    own = create_revocation_list(authority, certificates, find_own_list(directory, authority))
-    others = [  # of an authority that is being replaced
-        crl.public_bytes(Encoding.PEM)
-        for crl in read_revocation_lists(directory)
-        if crl.issuer != authority.certificate.subject
-    ]
+    """Merge the authority's lists in crl.pem into a new one that also has `certificates`.
+
+    The lists of other authorities follow it. Raises RaftdError.
+    """
+    lists, issuer = read_revocation_lists(directory), authority.certificate.subject
+    previous = [entry for crl in lists if crl.issuer == issuer for entry in crl]
+    own = create_revocation_list(authority, certificates, previous)
+    others = [crl.public_bytes(Encoding.PEM) for crl in lists if crl.issuer != issuer]
     write(directory / "crl.pem", b"".join([own, *others]))
 
 

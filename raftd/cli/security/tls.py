@@ -194,12 +194,16 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
 
 
 def _renew_revocation_list(directory: Path, authority: CertifiedKey, days: int) -> None:
-    """Renew the authority's list if it expires within `days`."""
-    from raftd.pki.authority import find_own_list, update_revocation_list
+    """Make crl.pem, if it exists, begin with a list of the authority that is valid for `days`.
 
-    crl = find_own_list(directory, authority)
-    expires = crl.next_update_utc if crl is not None else None
-    if expires is not None and expires < datetime.now(UTC) + timedelta(days=days):
+    The procedure for replacing an authority keeps only the first list.
+    """
+    from raftd.pki.authority import read_revocation_lists, update_revocation_list
+
+    if not (lists := read_revocation_lists(directory)):
+        return
+    first, end = lists[0], datetime.now(UTC) + timedelta(days=days)
+    if first.issuer != authority.certificate.subject or (first.next_update_utc or end) < end:
         update_revocation_list(directory, authority)
         click.echo(f"{directory}/crl.pem was renewed: copy it to all nodes")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 import subprocess
@@ -28,6 +29,7 @@ from raftd.pki.authority import (
 )
 from raftd.pki.certificate_loader import find_uris
 from raftd.pki.pem import read_certificates, read_crls
+from tests.paths import ROOT
 from tests.pki.harness import append, new_hierarchy, reissue
 
 # Removed functions of pyOpenSSL or cryptography would break TLS with a later version.
@@ -464,3 +466,40 @@ def test_revoked_key_is_not_reused_after_its_authority_was_replaced(directory):
     assert "operator" not in run_tls("renew -c c.yaml").output
     assert run_tls("client operator --renew -c c.yaml").exit_code == 0
     assert read_key_file(directory / "tls/operator") != stolen
+
+
+def test_revoke_merges_several_lists_of_the_authority(directory):
+    run_tls("init -c c.yaml")
+    crl = directory / "tls/crl.pem"
+    older = crl.read_bytes()
+    run_tls("revoke tls/operator.pem -c c.yaml")
+    crl.write_bytes(older + crl.read_bytes())
+    run_tls("revoke tls/node-1.pem -c c.yaml")
+    assert [len(entries) for entries in read_crls(crl)] == [2]
+
+
+@pytest.mark.parametrize("is_key_stolen", [False, True])
+def test_replacing_the_authority_keeps_its_revocations(directory, is_key_stolen):
+    def follow(step):
+        for line in re.search(r"(?s)```sh\n(.*?)\s*```", step)[1].splitlines():
+            if "raftd tls" in line:
+                assert run_tls(line.partition("raftd tls")[2]).exit_code == 0
+            else:
+                subprocess.run(line, shell=True, check=True)
+
+    page = (ROOT / "docs/reference/access.md").read_text()
+    section = page.split("\n## Replace the authority\n")[1].split("\n## ")[0]
+    _, trust, issue, distrust = re.split(r"(?m)^\d\. ", section)
+    run_tls("init -c c.yaml")
+    (directory / "cluster.yaml").write_text(CONFIG + TLS)
+    follow(trust)
+    follow(issue)
+    assert run_tls("check -c cluster.yaml").exit_code == 0
+    if is_key_stolen:
+        shutil.copy("tls/operator.pem", "tls/stolen.pem")
+        run_tls("revoke tls/operator.pem -c c.yaml")
+        run_tls("client operator --renew -c c.yaml")
+    follow(distrust)
+    result = run_tls("check -c cluster.yaml")
+    assert (result.exit_code, "stolen.pem is revoked" in result.output) == (0, is_key_stolen)
+    assert len(read_crls("tls/crl.pem")) == 1
