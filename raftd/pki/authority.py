@@ -314,6 +314,11 @@ def write(path: Path, data: bytes, is_secret: bool = False) -> None:
 
 
 def save(directory: Path, name: str, signed: CertifiedKey) -> None:
-    """Write `name.pem` and `name.key`. Raises RaftdError."""
-    write(directory / f"{name}.key", signed.key_pem, is_secret=True)
+    """Write `name.pem` and `name.key`. Raises RaftdError.
+
+    The file of an unchanged key is left alone, so that it keeps its owner and permissions.
+    """
+    key_path = directory / f"{name}.key"
+    if not key_path.exists() or key_path.read_bytes() != signed.key_pem:
+        write(key_path, signed.key_pem, is_secret=True)
     write(directory / f"{name}.pem", signed.pem)

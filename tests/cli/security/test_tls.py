@@ -503,3 +503,11 @@ def test_replacing_the_authority_keeps_its_revocations(directory, is_key_stolen)
     result = run_tls("check -c cluster.yaml")
     assert (result.exit_code, "stolen.pem is revoked" in result.output) == (0, is_key_stolen)
     assert len(read_crls("tls/crl.pem")) == 1
+
+
+def test_renew_leaves_the_file_of_an_unchanged_key_alone(directory):
+    run_tls("init -c c.yaml")
+    key = directory / "tls/node-1.key"
+    key.chmod(0o640)
+    assert run_tls("renew -c c.yaml").exit_code == 0
+    assert key.stat().st_mode & 0o777 == 0o640
