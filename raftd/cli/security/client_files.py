@@ -115,9 +115,14 @@ def issue_credentials(
     if ca is not None and ca.with_name("ca.key").exists():
         from raftd.pki.authority import new_client, reusable_key, save
 
+        if reusable_key(ca.parent, user) is not None:
+            raise CommandRefused(
+                f"the certificate {ca.parent / user}.pem already identifies a user {user}: to use "
+                "it, omit --out. If it belongs to a removed user, run `raftd tls revoke` first. "
+                "Nothing was changed"
+            )
         files = find_certificate_files(out, user)
-        key = reusable_key(ca.parent, user)
-        signed = new_client(read_authority(ca.parent), name, user, CERTIFICATE_DAYS, key)
+        signed = new_client(read_authority(ca.parent), name, user, CERTIFICATE_DAYS)
         _prepare(out, ca, files)
         # With the user's name, clients ignore $RAFTD_TOKEN.
         yield [], f"{format_url(cluster.addresses, True, files)}&user={user}"

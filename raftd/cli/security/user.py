@@ -144,6 +144,11 @@ def _describe_rights(grants: list[Grant]) -> Iterator[str]:
 def user_remove(name: str, force: bool, cluster: ClusterClient) -> None:
     """Remove the user NAME with their tokens and grants, and log out their connections."""
     change_access(cluster, RemoveUser(name), force=force)
+    if cluster.tls is not None:
+        warn(
+            f"if {name} has a certificate, run `raftd tls revoke`: it would also identify a new "
+            "user with this name"
+        )
 
 
 @user.command("list", short_help="List the users.")

@@ -12,6 +12,8 @@ import pytest
 
 from raftd.cli.security import roles
 from raftd.client import Client, NotAuthorized, Successor
+from raftd.pki.authority import save, update_revocation_list
+from raftd.pki.pem import read_certificates
 from raftd.testing.local_cluster import LocalCluster
 from tests import forks
 from tests.client.harness import url
@@ -176,3 +178,19 @@ def test_token_is_issued_only_if_it_suffices(tmp_path, verifies_clients):
         else:
             with Client(find_url(result)) as queue:
                 assert queue.put("app", "")
+
+
+def test_new_user_does_not_get_the_key_of_a_removed_user(tmp_path):
+    with SecureCluster(tmp_path, 1) as cluster:
+        cluster.leader()
+        cluster.operator_url = cluster.url()
+        save(cluster.files, "ca", cluster.authority)
+        run(cluster, "init tester")
+        find_url(run(cluster, "user add bob --role worker --out old"))
+        assert "raftd tls revoke" in run(cluster, "user remove bob").stderr
+        add = "user add bob --role monitor --out new"
+        assert "already identifies a user bob" in run(cluster, add).stderr
+        old = read_certificates(tmp_path / "old/bob.pem")
+        update_revocation_list(cluster.files, cluster.authority, old)
+        find_url(run(cluster, add))
+        assert read_certificates(tmp_path / "new/bob.pem")[0].public_key() != old[0].public_key()
