@@ -14,7 +14,7 @@ from raftd.cli.support.output import (
     print_table,
     with_aliases,
 )
-from raftd.cli.support.times import UNITS_S
+from raftd.cli.support.times import format_span
 from raftd.wire.client import AuditFound, AuditRecord, AuditRequest
 
 
@@ -40,7 +40,7 @@ def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat |
         return
     cells = (
         (
-            _format_age(record.ago_ms),
+            format_span(record.ago_ms) if record.ago_ms >= 1_000 else "now",
             record.user or "-",
             record.what,
             record.to,
@@ -53,7 +53,6 @@ def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat |
 
 
 def _request_records(cluster: ClusterClient, limit: int, by: str | None) -> list[AuditRecord]:
-
     records: list[AuditRecord] = []
     before, has_more = 0, True
     while has_more and len(records) < limit:
@@ -62,11 +61,3 @@ def _request_records(cluster: ClusterClient, limit: int, by: str | None) -> list
         has_more = page.has_more
         before = page.records[-1].number if page.records else 0
     return records[:limit]
-
-
-def _format_age(ms: int) -> str:
-    """Format an age in the largest unit that fits, up to days."""
-    for unit, size_s in reversed(UNITS_S.items()):
-        if unit != "w" and ms >= size_s * 1_000:
-            return f"{ms // (size_s * 1_000)} {unit}"
-    return "now"

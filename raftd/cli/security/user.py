@@ -24,6 +24,7 @@ from raftd.cli.support.output import (
     print_table,
     with_aliases,
 )
+from raftd.cli.support.times import format_span
 from raftd.common.diagnostics import warn
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
 from raftd.errors import CommandRefused
@@ -211,7 +212,7 @@ def _user_fields(user: UserInfo) -> dict[str, object]:
 def _describe_token(name: str, left_ms: int | None) -> str:
     if left_ms is None:
         return f"token {name}"
-    return f"token {name}, {left_ms // 86_400_000} d left" if left_ms else f"token {name}, expired"
+    return f"token {name}, {format_span(left_ms)} left" if left_ms else f"token {name}, expired"
 
 
 def _describe_grants(grants: list[Grant], is_denied: bool) -> str:

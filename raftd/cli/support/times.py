@@ -72,3 +72,9 @@ def format_time(time: datetime | None) -> str:
         return time.astimezone().isoformat(" ", "seconds")
     except (ValueError, OverflowError):
         return time.isoformat(" ", "seconds")
+
+
+def format_span(ms: int) -> str:
+    """Format a duration in the largest unit that fits, from seconds to days."""
+    unit = next((unit for unit in "dhm" if ms >= UNITS_S[unit] * 1_000), "s")
+    return f"{ms // (UNITS_S[unit] * 1_000)} {unit}"

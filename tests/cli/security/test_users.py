@@ -194,3 +194,8 @@ def test_new_user_does_not_get_the_key_of_a_removed_user(tmp_path):
         update_revocation_list(cluster.files, cluster.authority, old)
         find_url(run(cluster, add))
         assert read_certificates(tmp_path / "new/bob.pem")[0].public_key() != old[0].public_key()
+
+
+def test_token_with_less_than_a_day_left_is_listed_in_hours(cluster):
+    run(cluster, "token create root shift --expires 750m")
+    assert "token shift, 12 h left" in run(cluster, "user list root").stdout
