@@ -46,6 +46,10 @@ class NodeUnreachable(NoReply):
     """The node is not reachable. No request was sent."""
 
 
+class NodeNotListening(NodeUnreachable):
+    """No process is listening on the node's port."""
+
+
 class LoginFailed(NoReply):
     """Authentication failed. No request was sent."""
 

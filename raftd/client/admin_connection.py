@@ -12,7 +12,14 @@ from raftd.client.errors import SLOW_PASSWORD_CHECK
 from raftd.client.tls import TlsFiles, describe_connection_error, open_connection
 from raftd.client.url import HostPort, url_or_default
 from raftd.common.addresses import format_address
-from raftd.errors import FrameError, HelloRefused, LoginFailed, NodeUnreachable, UnknownUser
+from raftd.errors import (
+    FrameError,
+    HelloRefused,
+    LoginFailed,
+    NodeNotListening,
+    NodeUnreachable,
+    UnknownUser,
+)
 from raftd.errors import NoReply as NoReply
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.wire import client as w
@@ -22,10 +29,6 @@ _T = TypeVar("_T")
 
 _RECV_BYTES = 64 << 10
 _HELLO_TIMEOUT_S = 5.0
-
-
-class NodeNotListening(NodeUnreachable):
-    """No process is listening on the node's port."""
 
 
 class ClientRefused(NodeUnreachable):

@@ -10,7 +10,14 @@ import click
 
 from raftd.common.passwords import redact_tokens
 from raftd.common.reporting import printable
-from raftd.errors import LocalError, LoginFailed, NodeUnreachable, NoReply, RaftdError
+from raftd.errors import (
+    LocalError,
+    LoginFailed,
+    NodeNotListening,
+    NodeUnreachable,
+    NoReply,
+    RaftdError,
+)
 
 #: 128 plus the number of SIGPIPE, which Windows does not define.
 _BROKEN_PIPE_STATUS = 141
@@ -36,11 +43,13 @@ def handle_errors(status: int = 1) -> Iterator[None]:
 
 
 def _describe(error: Exception) -> str:
-    if isinstance(error, NodeUnreachable):
+    if isinstance(error, NodeNotListening):
         return (
             f"no node is reachable: {error}. Start the nodes, or specify their client listeners "
             "with --url or $RAFTD_URL"
         )
+    if isinstance(error, NodeUnreachable):
+        return f"no node is reachable: {error}"
     if isinstance(error, NoReply) and not isinstance(error, LoginFailed):
         return f"no reply: {error}"
     return str(error)

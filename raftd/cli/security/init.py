@@ -19,9 +19,8 @@ from raftd.cli.security.client_files import (
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.security.shared_options import out_option
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.client.admin_connection import NodeNotListening
 from raftd.common.new_files import check_does_not_exist
-from raftd.errors import CommandRefused
+from raftd.errors import CommandRefused, NodeNotListening
 from raftd.schema.users import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
 from raftd.wire.client import UsersFound, WhoAmIRequest
 

@@ -7,13 +7,21 @@ import pytest
 
 from raftd.cli.main import main
 from raftd.common.diagnostics import handle_errors
-from raftd.errors import CommandRefused, LocalError, LoginFailed, NodeUnreachable, NoReply
+from raftd.errors import (
+    CommandRefused,
+    LocalError,
+    LoginFailed,
+    NodeNotListening,
+    NodeUnreachable,
+    NoReply,
+)
 
 
 @pytest.mark.parametrize(
     ("error", "start"),
     [
-        (NodeUnreachable("refused"), "raftd: no node is reachable: refused. "),
+        (NodeNotListening("refused"), "raftd: no node is reachable: refused. Start the nodes"),
+        (NodeUnreachable("revoked"), "raftd: no node is reachable: revoked\n"),
         (NoReply("timed out"), "raftd: no reply: timed out\n"),
         (LoginFailed("authentication failed"), "raftd: authentication failed\n"),
         (CommandRefused("a\nb"), "raftd: a?b\n"),
