@@ -69,14 +69,8 @@ class Series:
         if len(self._pending_samples) * SAMPLE_INTERVAL_S < self.step_s:
             return
         for name, values in zip(FIELDS, zip(*self._pending_samples, strict=True), strict=True):
-            known = [value for value in values if not isnan(value)]
-            point = (
-                _MISSING
-                if not known
-                else max(known)
-                if name in LATENCIES
-                else sum(known) / len(known)
-            )
+            known = [value for value in values if not isnan(value)] or [_MISSING]
+            point = max(known) if name in LATENCIES else sum(known) / len(known)
             self._values[name][self._next % self._points] = point
         self._next += 1
         self._pending_samples.clear()
