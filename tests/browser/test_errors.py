@@ -80,6 +80,9 @@ def test_name_cannot_reverse_a_sentence(cluster, queue, open_page):
     text = page.locator("main").inner_text()
     assert "\u202e" not in text
     assert r"Key\u202eError" in text
+    press(page, "recently ended")
+    tooltip = page.locator(".ended [title^=Key]").first.get_attribute("title")
+    assert tooltip == r"Key\u202eError"
 
 
 def test_history_can_cover_a_week(cluster, queue, open_page):

@@ -95,5 +95,5 @@ function set(node, key, value) {
   if (key === "key" || key === "created") return;
   if (key.startsWith("on") || PROPERTIES.has(key)) node[key] = value;
   else if (value === null || value === undefined || value === false) node.removeAttribute(key);
-  else node.setAttribute(key, value === true ? "" : String(value));
+  else node.setAttribute(key, value === true ? "" : printable(value));
 }
