@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from raftd.cli.support.cluster_options import ClusterClient, check_reply
 from raftd.errors import CommandRefused
 from raftd.jobs.auth.users import Access, Token, User, removes_access
 from raftd.schema.replies import AccessChanged, AccessRefused
 from raftd.schema.users import Change, Password, find_operator_methods
-from raftd.wire.client import ChangeAccessRequest, UserInfo, UsersFound, UsersRequest
+from raftd.wire.client import (
+    AuditFound,
+    AuditRecord,
+    AuditRequest,
+    ChangeAccessRequest,
+    UserInfo,
+    UsersFound,
+    UsersRequest,
+)
 from raftd.wire.validation import find_access_problem
 
 #: Error message for each reason in `AccessRefused`.
@@ -72,3 +82,13 @@ def request_users(cluster: ClusterClient, name: str) -> list[UserInfo]:
     if name and not users:
         raise CommandRefused(f"user {name} does not exist")
     return users
+
+
+def read_audit_log(cluster: ClusterClient) -> Iterator[AuditRecord]:
+    """Yield the records of the audit log, newest first."""
+    before, has_more = 0, True
+    while has_more:
+        page = cluster.request(AuditRequest(1, before, 1_000), AuditFound)
+        yield from page.records
+        has_more = page.has_more
+        before = page.records[-1].number if page.records else 0

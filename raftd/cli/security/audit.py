@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 import click
 import msgspec
 
+from raftd.cli.security.access_requests import read_audit_log
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.output import (
     JsonFormat,
@@ -15,7 +18,6 @@ from raftd.cli.support.output import (
     with_aliases,
 )
 from raftd.cli.support.times import format_span
-from raftd.wire.client import AuditFound, AuditRecord, AuditRequest
 
 
 @click.command(short_help="Show the audit log.")
@@ -33,7 +35,8 @@ def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat |
     The cluster keeps the last 10,000 user, grant and membership changes, and the last 10,000 other
     changes.
     """
-    records = _request_records(cluster, limit, by)
+    selected = (record for record in read_audit_log(cluster) if by in (None, record.user))
+    records = list(islice(selected, limit))
     if form is not None:
         rows = map(msgspec.structs.asdict, records)
         print_rows((with_aliases(row, {"index": "entry"}) for row in rows), form)
@@ -50,14 +53,3 @@ def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat |
         for record in records
     )
     print_table(build_table(("age", "user", "action", "target", "node", "entry"), cells, gap=2))
-
-
-def _request_records(cluster: ClusterClient, limit: int, by: str | None) -> list[AuditRecord]:
-    records: list[AuditRecord] = []
-    before, has_more = 0, True
-    while has_more and len(records) < limit:
-        page = cluster.request(AuditRequest(1, before, 1_000), AuditFound)
-        records += [record for record in page.records if by in (None, record.user)]
-        has_more = page.has_more
-        before = page.records[-1].number if page.records else 0
-    return records[:limit]

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
+from raftd.cli.security.access_requests import read_audit_log
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.client.admin_connection import connect_to_any
@@ -115,14 +116,14 @@ def issue_credentials(
     if ca is not None and ca.with_name("ca.key").exists():
         from raftd.pki.authority import new_client, reusable_key, save
 
-        if reusable_key(ca.parent, user) is not None:
+        key, records = reusable_key(ca.parent, user), read_audit_log(cluster)
+        if key is not None and ("remove-user", user) in ((each.what, each.to) for each in records):
             raise CommandRefused(
-                f"the certificate {ca.parent / user}.pem already identifies a user {user}: to use "
-                "it, omit --out. If it belongs to a removed user, run `raftd tls revoke` first. "
-                "Nothing was changed"
+                f"{ca.parent / user}.pem may belong to the removed user {user}: run `raftd tls "
+                "revoke` first, or omit --out to use that certificate. Nothing was changed"
             )
         files = find_certificate_files(out, user)
-        signed = new_client(read_authority(ca.parent), name, user, CERTIFICATE_DAYS)
+        signed = new_client(read_authority(ca.parent), name, user, CERTIFICATE_DAYS, key)
         _prepare(out, ca, files)
         # With the user's name, clients ignore $RAFTD_TOKEN.
         yield [], f"{format_url(cluster.addresses, True, files)}&user={user}"

@@ -12,7 +12,7 @@ import pytest
 
 from raftd.cli.security import roles
 from raftd.client import Client, NotAuthorized, Successor
-from raftd.pki.authority import save, update_revocation_list
+from raftd.pki.authority import new_client, save, update_revocation_list
 from raftd.pki.pem import read_certificates
 from raftd.testing.local_cluster import LocalCluster
 from tests import forks
@@ -186,10 +186,11 @@ def test_new_user_does_not_get_the_key_of_a_removed_user(tmp_path):
         cluster.operator_url = cluster.url()
         save(cluster.files, "ca", cluster.authority)
         run(cluster, "init tester")
+        save(cluster.files, "bob", new_client(cluster.authority, "cluster", "bob", 1))
         find_url(run(cluster, "user add bob --role worker --out old"))
         assert "raftd tls revoke" in run(cluster, "user remove bob").stderr
         add = "user add bob --role monitor --out new"
-        assert "already identifies a user bob" in run(cluster, add).stderr
+        assert "may belong to the removed user bob" in run(cluster, add).stderr
         old = read_certificates(tmp_path / "old/bob.pem")
         update_revocation_list(cluster.files, cluster.authority, old)
         find_url(run(cluster, add))
