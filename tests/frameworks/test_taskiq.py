@@ -11,7 +11,7 @@ import pytest
 
 pytest.importorskip("taskiq", reason="requires Taskiq: pip install 'raftd[taskiq]'")
 
-from taskiq import SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware, TaskiqResult
+from taskiq import Context, SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware, TaskiqResult
 from taskiq.api import run_receiver_task
 from taskiq.depends.progress_tracker import ProgressTracker
 from taskiq.exceptions import ResultGetError, SendTaskError
@@ -105,6 +105,15 @@ def test_labels_apply_to_the_job(node_url, raftd):
     job.delete()
 
 
+def test_task_with_a_negative_delay_is_ready(node_url, raftd):
+    @RaftdBroker(node_url, tube="taskiq-overdue").task(delay=-5)
+    async def work():
+        pass
+
+    asyncio.run(work.kiq())
+    assert raftd.stats("taskiq-overdue").ready == 1
+
+
 def test_label_selects_the_tube(node_url, raftd):
     broker = RaftdBroker(node_url, tube="taskiq-own")
 
@@ -157,6 +166,30 @@ def run_worker(broker, tasks, condition):
     return asyncio.run(run())
 
 
+def is_empty(raftd, tube):
+    stats = raftd.stats(tube)
+    return not stats.ready + stats.reserved + stats.delayed + stats.buried
+
+
+@pytest.mark.parametrize("request_by", ["retry", "requeue"])
+def test_unacknowledged_task_is_replaced_by_its_retry(node_url, raftd, request_by):
+    tube, calls = f"taskiq-replaced-{request_by}", []
+    broker = RaftdBroker(node_url, tube=tube).with_middlewares(SimpleRetryMiddleware())
+
+    @broker.task(ack_type="manual", retry_on_error=True)
+    async def work(context: Context = TaskiqDepends()):
+        calls.append(None)
+        if len(calls) > 1:
+            await context.ack()
+        elif request_by == "requeue":
+            await context.requeue()
+        else:
+            raise ValueError("again")
+
+    run_worker(broker, [work], lambda: is_empty(raftd, tube))
+    assert len(calls) == 2
+
+
 @pytest.mark.parametrize("failing", ["pre_execute", "on_error", "post_execute", "manual"])
 def test_unacknowledged_tasks_fail_and_do_not_stall_the_worker(node_url, raftd, failing):
     def fail(*arguments):
@@ -173,6 +206,56 @@ def test_unacknowledged_tasks_fail_and_do_not_stall_the_worker(node_url, raftd, 
     raftd.set_policy(tube, {"max_attempts": 1})
     run_worker(broker, [work] * 5, lambda: raftd.stats(tube).buried == 5)
     assert raftd.peek_next(tube, "buried").error == "ValueError: broken"
+
+
+def test_task_fails_if_its_middleware_is_cancelled(node_url, raftd):
+    class Cancelled(TaskiqMiddleware):
+        def pre_execute(self, message):
+            raise asyncio.CancelledError
+
+    tube = "taskiq-cancelled-middleware"
+    broker = RaftdBroker(node_url, tube=tube).with_middlewares(Cancelled())
+
+    @broker.task
+    async def work():
+        pass
+
+    raftd.set_policy(tube, {"max_attempts": 1})
+    job = run_worker(broker, [work], lambda: raftd.peek_next(tube, "buried"))
+    assert job.error == "CancelledError"
+
+
+def test_task_that_cancels_itself_is_acknowledged(node_url, raftd):
+    tube, calls = "taskiq-aborted", []
+    broker = RaftdBroker(node_url, tube=tube)
+
+    @broker.task
+    async def work():
+        calls.append(None)
+        asyncio.current_task().cancel()
+        await asyncio.Event().wait()
+
+    run_worker(broker, [work], lambda: is_empty(raftd, tube))
+    assert len(calls) == 1
+
+
+def test_task_is_kept_if_its_event_loop_ends(node_url, raftd):
+    tube, started = "taskiq-interrupted", asyncio.Event()
+    broker = RaftdBroker(node_url, tube=tube).with_result_backend(RaftdResultBackend(node_url))
+
+    @broker.task
+    async def work():
+        started.set()
+        await asyncio.Event().wait()
+
+    async def run():
+        task, receiver = await work.kiq(), asyncio.create_task(run_receiver_task(broker))
+        await started.wait()
+        return task, receiver
+
+    task, _ = asyncio.run(run())
+    assert not asyncio.run(task.is_ready())
+    wait_for_states(raftd, tube, "ready")
 
 
 def test_task_is_buried_if_middleware_cannot_publish(node_url, raftd):
@@ -204,11 +287,7 @@ def test_handled_publish_error_does_not_keep_the_task(node_url, raftd, handler):
             if len(calls) == 1:
                 await work.kiq("x" * 1_100_000)
 
-    def is_empty():
-        stats = raftd.stats(tube)
-        return not stats.ready + stats.reserved + stats.delayed + stats.buried
-
-    run_worker(broker, [work], is_empty)
+    run_worker(broker, [work], lambda: is_empty(raftd, tube))
     assert len(calls) == (1 if handler == "task" else 2)
 
 
