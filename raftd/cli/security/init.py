@@ -21,8 +21,9 @@ from raftd.cli.security.shared_options import out_option
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.common.new_files import check_does_not_exist
 from raftd.errors import CommandRefused, NodeNotListening
+from raftd.schema.levels import ACCESS_LEVEL
 from raftd.schema.users import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
-from raftd.wire.client import UsersFound, WhoAmIRequest
+from raftd.wire.client import Status, StatusRequest, UsersFound, WhoAmIRequest
 
 _POLL_S = 0.2
 
@@ -61,12 +62,16 @@ def init(name: str, out: str | None, cluster: ClusterClient) -> None:
 
 
 def _wait_for_start(cluster: ClusterClient) -> None:
-    """Wait until a node is listening, or until the timeout has expired."""
+    """Wait until the cluster supports users, or until the timeout has expired.
+
+    The feature level of a new cluster rises only after all nodes have connected.
+    """
     deadline_s = time.monotonic() + cluster.timeout_s
     for attempt in count():
         with suppress(NodeNotListening):
-            cluster.connection = cluster.enter_context(cluster.connect())
-            return
+            reply = cluster.connection.send_request(StatusRequest(1)).reply
+            if not isinstance(reply, Status) or reply.feature_level >= ACCESS_LEVEL:
+                return
         if time.monotonic() >= deadline_s:
             return
         if attempt == 0:
