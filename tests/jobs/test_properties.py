@@ -822,6 +822,20 @@ def test_a_job_keeps_its_place_in_the_model_when_it_is_replaced():
     assert life.machine.tubes["t"].groups.by_name["edited"].turn == 0
 
 
+def test_a_holding_job_returns_to_the_front_in_the_model_when_it_is_replaced():
+    life = PolicyLife()
+    life.all_nodes_know_every_feature()
+    policy = Policy(is_ordered=True, holds_on_dead=True)
+    life.request(operations.SetPolicies([PolicyChange("t", policy)]), 0)
+    jobs, reserve = [operations.NewJob(0, 0, 1_000, b"")], operations.Reserve(["t"])
+    edit = operations.Put("t", jobs, unique=operations.Unique("key", replaces=True), group="g")
+    later = operations.Put("t", jobs, group="g")
+    for operation in (edit, later, reserve, operations.Bury([(1, 0)]), edit, reserve):
+        life.request(operation, 0)
+    life.check_state()
+    assert life.machine.jobs[1].activity.reserves == 1
+
+
 LIVES = settings().max_examples // 2
 PolicyLife.TestCase.settings = SmallBudgetOfPolicies.TestCase.settings = settings(
     max_examples=LIVES, stateful_step_count=50

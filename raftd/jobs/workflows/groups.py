@@ -193,16 +193,16 @@ def rejoin(queue: Queue, job: Job, name: str) -> None:
 def keep_place(queue: Queue, job: Job, name: str, is_ready: bool) -> Iterator[None]:
     """Pass the place of a dequeued job, which the block removes, to its replacement in `name`.
 
-    The group keeps its turn, and a replacement that `is_ready` keeps the position in the line.
-    Otherwise, frequent replacements would starve the job.
+    The group keeps its turn, so that frequent replacements do not starve the job. A replacement
+    that `is_ready` also keeps the position in the line, or the hold that returns it to the front.
     """
     member = queue.workflows.members.get(job.id)
     if member is None or member.group.name != name or queue.level < DEPARTURES_LEVEL:
         yield
         return
-    if member.holds:
-        _release_hold(queue, job, member)
     if not is_ready:
+        if member.holds:
+            _release_hold(queue, job, member)
         _leave_line(queue, job, member)
     queue.workflows.members.discard(job.id)
     yield

@@ -141,6 +141,25 @@ def test_a_replaced_job_keeps_its_place_in_an_ordered_group_unless_it_is_delayed
     assert queue.is_empty()
 
 
+@pytest.mark.parametrize(
+    ("level", "options", "order"),
+    [
+        (9, {}, [2, 1]),
+        (10, {}, [1, 2]),
+        (10, {"job": new_job(delay_ms=100)}, [2, 1]),
+    ],
+)
+def test_a_replaced_job_returns_to_the_front_of_the_group_that_it_holds(level, options, order):
+    queue = Flows(mail=Policy(is_ordered=True, holds_on_dead=True))
+    queue.machine.level = level
+    queue.add("buried", unique=KEY, group="a")
+    queue.add(group="a")
+    queue.send(unique=KEY, group="a", **options)
+    queue.later(100)
+    assert queue.drain() == order
+    assert queue.is_empty()
+
+
 @pytest.mark.parametrize("end", [o.Delete, o.DeadLetter])
 def test_a_reserved_job_keeps_one_successor_across_retries_at_level_8(end):
     queue = Flows()

@@ -264,13 +264,14 @@ def _put_replacing(
         cost.growth = {}
         if refusal := admit_put(model, key, cost, put.is_follow_up):
             return refusal
-        position = None
+        place = {}
         if queued["group"] == put.group and model.level >= tracking.DEPARTURES_LEVEL:
             queued["group"] = ""  # the group remains for the new job, and keeps its turn
-            position = None if delay_ms or put.is_buried else queued["position"]
+            if not delay_ms and not put.is_buried:
+                place = {"position": queued["position"], "holds": queued["holds"]}
         model.remove(queued, "replaced")
         job = model.new_job(queued["id"], put, pri, ttr_ms, body)
-        job |= {"created": queued["created"], "position": position}
+        job |= {"created": queued["created"], **place}
         model.place(job, put, delay_ms, dependencies.is_waiting(queued))
         return [_INSERTED_MANY, job["id"], 1, True]
     if refusal := admit_put(model, key, cost, put.is_follow_up):
