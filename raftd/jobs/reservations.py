@@ -17,6 +17,7 @@ from raftd.jobs.tracking import attempts
 from raftd.jobs.workflows import groups, parents_and_replacements
 from raftd.limits import MAX_CREDIT
 from raftd.schema import replies as r
+from raftd.schema.levels import DEPARTURES_LEVEL
 from raftd.schema.users import Right
 
 # Looking up an enum member is slow.
@@ -78,6 +79,16 @@ def reservation_ended(queue: Queue, tube: Tube) -> None:
     """Dispatch any jobs that were blocked by the tube's concurrency limit."""
     if tube.policy is not None and tube.waiters:
         dispatch(queue, tube)
+
+
+def queued_job_removed(queue: Queue, tube: Tube) -> None:
+    """Dispatch the job that a removal has unblocked, as the lower feature levels do.
+
+    The current level leaves this to `dispatch_unblocked`, because the same operation may go on to
+    remove that job.
+    """
+    if queue.level < DEPARTURES_LEVEL:
+        reservation_ended(queue, tube)
 
 
 def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:

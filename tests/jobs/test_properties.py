@@ -836,6 +836,21 @@ def test_a_holding_job_returns_to_the_front_in_the_model_when_it_is_replaced():
     assert life.machine.jobs[1].activity.reserves == 1
 
 
+def test_a_group_continues_in_the_model_after_several_jobs_are_removed():
+    life = PolicyLife()
+    life.all_nodes_know_every_feature()
+    policy = Policy(is_ordered=True, holds_on_dead=True)
+    life.request(operations.SetPolicies([PolicyChange("t", policy)]), 0)
+    life.request(operations.Put("t", [operations.NewJob(0, 0, 1_000, b"")] * 5, group="g"), 0)
+    life.request(operations.Subscribe(["t"], 10), 0)
+    life.request(operations.Bury([(1, 0)]), 0)
+    life.request(operations.CancelJobs([1, 2]), 0)
+    life.request(operations.Bury([(3, 0)]), 0)
+    life.request(operations.Delete([(3, 0), (4, 0)]), 0)
+    life.check_state()
+    assert (list(life.machine.jobs), life.machine.counts.reserved) == ([5], 1)
+
+
 LIVES = settings().max_examples // 2
 PolicyLife.TestCase.settings = SmallBudgetOfPolicies.TestCase.settings = settings(
     max_examples=LIVES, stateful_step_count=50

@@ -190,6 +190,10 @@ CAUGHT_BY = {
     "new session mistaken for the old one": find_test(
         "tests/client/core/test_core.py", "test_new_session_is_recognized_by_its_number"
     ),
+    "job dispatched in the middle of a removal": find_test(
+        "tests/jobs/test_properties.py",
+        "test_a_group_continues_in_the_model_after_several_jobs_are_removed",
+    ),
 }
 
 

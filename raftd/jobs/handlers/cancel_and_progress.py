@@ -10,6 +10,7 @@ from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import removal
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
+from raftd.jobs.tracking.departures import Departure
 from raftd.schema import replies as r
 from raftd.schema.users import Right
 
@@ -49,7 +50,9 @@ def cancel_job(queue: Queue, job: Job) -> None:
     """
     if job.state is not JobState.RESERVED:
         reservations.dequeue(queue, job)
-        removal.discard_cancelled(queue, job)
+        removal.discard(queue, job, Departure.CANCELLED)
+        reservations.queued_job_removed(queue, job.tube)
+        queue.drop_if_unused(job.tube)
     elif job.id not in queue.tracking.cancelled:
         queue.tracking.cancelled.add(job.id)
         attempts.notify_worker(queue, job, "cancelled")

@@ -70,7 +70,9 @@ def delete(
     placement.remove(queue, job, departure, owner, is_retained)
     tube.cmd_delete += 1
     queue.on_job_event(_DELETED, job, session.key)
-    if tube.waiters:
+    if departure is not _COMPLETED:
+        reservations.queued_job_removed(queue, tube)
+    elif tube.waiters:
         reservations.reservation_ended(queue, tube)
     if not tube.jobs:
         queue.drop_if_unused(tube)

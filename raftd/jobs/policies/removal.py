@@ -22,16 +22,10 @@ def remove_if_cancelled(
     if job.id not in queue.tracking.cancelled:
         return False
     report_event(queue, job, event, session)
-    discard_cancelled(queue, job)
-    return True
-
-
-def discard_cancelled(queue: Queue, job: Job) -> None:
-    """Remove a cancelled job that is neither queued nor reserved."""
-    tube = job.tube
     discard(queue, job, Departure.CANCELLED)
-    reservations.reservation_ended(queue, tube)
-    queue.drop_if_unused(tube)
+    reservations.reservation_ended(queue, job.tube)
+    queue.drop_if_unused(job.tube)
+    return True
 
 
 def report_event(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:

@@ -143,6 +143,20 @@ def test_a_hold_outlives_the_other_jobs_of_its_group():
     assert queue.drain() == [later]
 
 
+@pytest.mark.parametrize(("level", "started"), [(9, 3), (10, 4)])
+@pytest.mark.parametrize(
+    "operation", [o.CancelJobs([1]), o.CancelJobs([2, 3]), o.Delete([(2, 0), (3, 0)])]
+)
+def test_removing_several_jobs_of_a_held_group_starts_none_of_them(operation, level, started):
+    queue = Flows(mail=Policy(is_ordered=True, holds_on_dead=True))
+    queue.machine.level = level
+    queue.add("buried", count=2, group="a", parent=queue.open())
+    queue.add(group="a")
+    queue.do(c.Watch(2, "mail"), c.Reserve(2, None))
+    queue.request(operation)
+    assert (2, r.Reserved(started, JOB.body, 2)) in queue.answers
+
+
 def test_a_line_client_that_waits_receives_the_next_job_of_a_group():
     queue = Flows(mail=ORDERED)
     queue.add(count=2, group="a")

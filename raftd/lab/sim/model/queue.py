@@ -1054,7 +1054,8 @@ class Model:
                 access.jobs_created(self, access.find_session_user(self, key), 0, len(result))
         self.remove(job, "completed" if job["state"] == "reserved" else "deleted")
         self.deletes[job["tube"]] = self.deletes.get(job["tube"], 0) + 1
-        self._dispatch_after_release(job["tube"])
+        if job["state"] == "reserved" or self.level < tracking.DEPARTURES_LEVEL:
+            self._dispatch_after_release(job["tube"])
         return [DELETED]
 
     def _release(

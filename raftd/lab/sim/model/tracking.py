@@ -110,16 +110,16 @@ def record_failure(
 def cancel(model: Model, job: Job) -> None:
     was_cancelled, job["cancelled"] = job["cancelled"], True
     if job["state"] != "reserved":
-        remove_if_cancelled(model, job)
+        remove_if_cancelled(model, job, dispatches=model.level < DEPARTURES_LEVEL)
     elif not was_cancelled:
         notify_worker(model, job, "cancelled")
 
 
-def remove_if_cancelled(model: Model, job: Job) -> bool:
+def remove_if_cancelled(model: Model, job: Job, dispatches: bool = True) -> bool:
     if not job["cancelled"]:
         return False
     model.remove(job, "cancelled")
-    if job["tube"] in model.policies:
+    if dispatches and job["tube"] in model.policies:
         model.dispatch(job["tube"])
     model.drop_unused_tubes()
     return True

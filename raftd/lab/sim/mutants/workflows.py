@@ -77,6 +77,16 @@ def _unblocked_job_not_dispatched(original: Any) -> Any:
     return lambda queue: None
 
 
+@mutant(
+    "job dispatched in the middle of a removal",
+    reservations,
+    "queued_job_removed",
+    detected_by_simulator=False,
+)
+def _job_dispatched_in_the_middle_of_a_removal(original: Any) -> Any:
+    return reservations.reservation_ended
+
+
 @mutant("parent counts only finished children", parents_and_replacements, "job_ended")
 def _parent_counts_only_finished_children(original: Any) -> Any:
     return lambda queue, job, outcome: original(queue, job, outcome) if outcome == "done" else None
