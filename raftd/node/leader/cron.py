@@ -59,7 +59,7 @@ def first(plan: Plan, now_ms: int) -> int:
     For a one-time schedule, return its time even if it is in the past. Raises KeyError, ValueError
     or OSError if this node cannot evaluate the schedule.
     """
-    return plan.at_ms or _next_time_ms(plan, now_ms, now_ms)
+    return plan.at_ms or _first_after(plan, now_ms, now_ms)
 
 
 def next_occurrence(plan: Plan, due_ms: int, now_ms: int) -> int:
@@ -67,7 +67,7 @@ def next_occurrence(plan: Plan, due_ms: int, now_ms: int) -> int:
 
     Intervals are counted from the occurrence at `due_ms`. Raises the same exceptions as `first`.
     """
-    return 0 if plan.at_ms else _next_time_ms(plan, due_ms, now_ms)
+    return 0 if plan.at_ms else _first_after(plan, due_ms, max(due_ms, now_ms))
 
 
 def after_jump(plan: Plan, next_ms: int, last_ms: int, now_ms: int) -> int:
@@ -94,13 +94,7 @@ def _first_after(plan: Plan, known_ms: int, now_ms: int) -> int:
     """
     if plan.every_ms:
         return now_ms + ((known_ms - now_ms) % plan.every_ms or plan.every_ms)
-    return _next_time_ms(plan, now_ms, now_ms)
-
-
-def _next_time_ms(plan: Plan, from_ms: int, now_ms: int) -> int:
-    if plan.every_ms:
-        return from_ms + max(1, (now_ms - from_ms) // plan.every_ms + 1) * plan.every_ms
-    after = datetime.fromtimestamp(max(from_ms, now_ms) / 1000, UTC).astimezone(ZoneInfo(plan.zone))
+    after = datetime.fromtimestamp(now_ms / 1000, UTC).astimezone(ZoneInfo(plan.zone))
     try:
         return int(next(_times(plan.cron, after)).timestamp() * 1000)
     except StopIteration:

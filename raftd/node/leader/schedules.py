@@ -140,7 +140,7 @@ class ScheduleProposals:
 def _next_tick(schedule: Schedule, now_ms: int) -> Tick:
     """Return the entry for the occurrence that is due, or the first entry of a new schedule.
 
-    Raises the same exceptions as `occurrences.first`.
+    Raises the same exceptions as `cron.first`.
     """
     plan, due_ms, last_ms = schedule.plan, schedule.next_ms, schedule.last_ms
     name, version = schedule.name, schedule.version
@@ -157,7 +157,7 @@ def _next_tick(schedule: Schedule, now_ms: int) -> Tick:
 def _correct_next_tick(schedule: Schedule, now_ms: int) -> Tick | None:
     """Return an entry that moves the next occurrence earlier, or None if no change is needed.
 
-    Raises the same exceptions as `occurrences.first`.
+    Raises the same exceptions as `cron.first`.
     """
     due_ms = schedule.next_ms
     next_ms = cron.after_jump(schedule.plan, due_ms, schedule.last_ms, now_ms)
