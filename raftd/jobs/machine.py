@@ -38,7 +38,7 @@ from raftd.jobs.handlers import (
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import GatewayState
-from raftd.jobs.policies import job_expiry, records
+from raftd.jobs.policies import job_expiry, rate_limit, records
 from raftd.jobs.sessions import clients, connections, subscriptions
 from raftd.jobs.snapshot.disposal import clear_in_steps
 from raftd.jobs.snapshot.hashes import is_comparable, summarize
@@ -331,7 +331,9 @@ def fire(queue: Queue, timer: Timer) -> None:
     elif kind is Kind.DETACHED:
         clients.end_session(queue, queue.clients.sessions[cast(int, id)])
     elif kind is Kind.RATE:
-        reservations.resume_tube(queue, queue.tubes[cast(str, id)])
+        tube = queue.tubes[cast(str, id)]
+        rate_limit.clear_rate_limit(queue, tube)
+        reservations.dispatch(queue, tube)
     elif kind is Kind.UNUSED:
         tube_operations.lease_timed_out(queue, queue.tubes[cast(str, id)])
     elif kind is Kind.PARENT:

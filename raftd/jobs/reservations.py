@@ -53,12 +53,6 @@ def dispatch(queue: Queue, tube: Tube) -> None:
         queue.replies.append((*waiter.key, reply))
 
 
-def resume_tube(queue: Queue, tube: Tube) -> None:
-    """Resume a rate-limited tube once a token is available."""
-    rate_limit.clear_rate_limit(queue, tube)
-    dispatch(queue, tube)
-
-
 def dispatch_remaining(queue: Queue) -> None:
     """Resume dispatching for tubes where an earlier entry hit its step limit."""
     while queue.undispatched and queue.steps < queue.step_limit:
@@ -84,7 +78,7 @@ def reservation_ended(queue: Queue, tube: Tube) -> None:
 def queued_job_removed(queue: Queue, tube: Tube) -> None:
     """Dispatch the job that a removal has unblocked, as the lower feature levels do.
 
-    The current level leaves this to `dispatch_unblocked`, because the same operation may go on to
+    The current level leaves this to `dispatch_unblocked`, because the same operation may also
     remove that job.
     """
     if queue.level < DEPARTURES_LEVEL:

@@ -53,10 +53,8 @@ def has_room_in_all(queue: Queue, growth: Mapping[str, tuple[int, int]]) -> bool
 
 def make_room_in_all(queue: Queue, growth: Mapping[str, tuple[int, int]]) -> bool:
     """Make room for (jobs, bytes) in each named tube. Return whether they fit in all of them."""
-    return has_room_in_all(queue, growth) or _evict_in_all(queue, growth)
-
-
-def _evict_in_all(queue: Queue, growth: Mapping[str, tuple[int, int]]) -> bool:
+    if has_room_in_all(queue, growth):
+        return True
     tubes = [tube for name in growth if (tube := queue.policies.tubes.get(name))]
     # Dead letters are moved first, because their destination may be one of these tubes. The other
     # tubes evict jobs only after all of them have been checked.
