@@ -329,6 +329,7 @@ class AsyncJobs:
     def __init__(self, client: AsyncClient, subscription: AsyncSubscription) -> None:
         self._client = client
         self._subscription = subscription
+        client._end_with(self, subscription)
 
     async def get(self, timeout: Duration | None = None) -> AsyncJob:
         """Wait for the next job. Raises the built-in TimeoutError after `timeout` seconds.
@@ -377,13 +378,10 @@ class AsyncJobs:
     def stop(self) -> None:
         """End the subscription and wake any waiting consumers."""
         try:
-            if "_subscription" in vars(self):  # the constructor can be interrupted
-                self._client._unsubscribe(self._subscription)
-        except BaseException:  # the caller was interrupted, and may be `__del__`
+            self._client._unsubscribe(self._subscription)
+        except BaseException:  # the caller was interrupted
             self._client._unsubscribe(self._subscription)
             raise
-
-    __del__ = stop
 
 
 class AsyncParentJob:
@@ -735,7 +733,7 @@ class AsyncClient(AsyncDriver):
         subscription = self._new_subscription(valid.tubes, valid.credit, valid.concurrency)
         subscription.auto_start = auto_start
         try:
-            self._invoke(self.core.subscribe, subscription)
+            self._invoke(self._subscribe, subscription)
             return AsyncJobs(self, subscription)
         except BaseException:  # the caller was interrupted
             self._unsubscribe(subscription)

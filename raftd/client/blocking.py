@@ -332,6 +332,7 @@ class Jobs:
     def __init__(self, client: Client, subscription: ThreadSubscription) -> None:
         self._client = client
         self._subscription = subscription
+        client._end_with(self, subscription)
 
     def get(self, timeout: Duration | None = None) -> Job:
         """Wait for the next job. Raises the built-in TimeoutError after `timeout` seconds.
@@ -378,13 +379,10 @@ class Jobs:
     def stop(self) -> None:
         """End the subscription and wake any waiting consumers."""
         try:
-            if "_subscription" in vars(self):  # the constructor can be interrupted
-                self._client._unsubscribe(self._subscription)
-        except BaseException:  # the caller was interrupted, and may be `__del__`
+            self._client._unsubscribe(self._subscription)
+        except BaseException:  # the caller was interrupted
             self._client._unsubscribe(self._subscription)
             raise
-
-    __del__ = stop
 
 
 class ParentJob:
@@ -733,7 +731,7 @@ class Client(ThreadDriver):
         subscription = self._new_subscription(valid.tubes, valid.credit, valid.concurrency)
         subscription.auto_start = auto_start
         try:
-            self._invoke(self.core.subscribe, subscription)
+            self._invoke(self._subscribe, subscription)
             return Jobs(self, subscription)
         except BaseException:  # the caller was interrupted
             self._unsubscribe(subscription)

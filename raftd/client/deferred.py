@@ -344,6 +344,7 @@ class TwistedJobs:
     def __init__(self, client: TwistedClient, subscription: TwistedSubscription) -> None:
         self._client = client
         self._subscription = subscription
+        client._end_with(self, subscription)
 
     def get(self, timeout: Duration | None = None) -> Deferred[TwistedJob]:
         """Wait for the next job. Raises the built-in TimeoutError after `timeout` seconds.
@@ -400,13 +401,10 @@ class TwistedJobs:
     def stop(self) -> None:
         """End the subscription and wake any waiting consumers."""
         try:
-            if "_subscription" in vars(self):  # the constructor can be interrupted
-                self._client._unsubscribe(self._subscription)
-        except BaseException:  # the caller was interrupted, and may be `__del__`
+            self._client._unsubscribe(self._subscription)
+        except BaseException:  # the caller was interrupted
             self._client._unsubscribe(self._subscription)
             raise
-
-    __del__ = stop
 
 
 class TwistedParentJob:
@@ -790,7 +788,7 @@ class TwistedClient(TwistedDriver):
         subscription = self._new_subscription(valid.tubes, valid.credit, valid.concurrency)
         subscription.auto_start = auto_start
         try:
-            self._invoke(self.core.subscribe, subscription)
+            self._invoke(self._subscribe, subscription)
             return TwistedJobs(self, subscription)
         except BaseException:  # the caller was interrupted
             self._unsubscribe(subscription)

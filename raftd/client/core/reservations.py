@@ -154,6 +154,8 @@ class Subscription:
         self.tubes = tubes
         self.prefetch = prefetch
         self.on_arrival = on_arrival
+        #: The driver's weak reference to the object through which the program receives jobs.
+        self.iterator: object = None
         #: The expected number of concurrent jobs, or the observed peak if that is larger.
         self.concurrency = concurrency
         #: Whether the program queues jobs itself, so that the observed peak is ignored.

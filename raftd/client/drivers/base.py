@@ -16,7 +16,7 @@ from functools import partial
 from math import inf
 from random import SystemRandom
 from typing import Any, TypeVarTuple
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from raftd.client.calls.base import AwaitedJob, Call, T
 from raftd.client.calls.jobs import conclude
@@ -107,6 +107,7 @@ class Driver(ABC):
         self._timeout_s = timeout
         self._background_calls = 0  # number of pending calls with `wait=False`
         self._interrupted_ids: deque[int] = deque(maxlen=MAX_CREDIT)  # of recent `with` blocks
+        self._abandoned: dict[Subscription, object] = {}  # see `_end_with`
         self._pid = os.getpid()
         _drivers.add(self)
 
@@ -173,6 +174,8 @@ class Driver(ABC):
 
     def _queue_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Prepare a call for the next `_flush`."""
+        if self._abandoned:
+            self._end_abandoned()
         now_s, operation, reservation = self._now_s, call.operation, call.reservation
         max_wait_s = inf if call.wait_s is None else call.wait_s
         deadline_s = now_s + self._timeout_s + max_wait_s
@@ -297,6 +300,22 @@ class Driver(ABC):
         """Release jobs that were reserved but not returned to the program."""
         for reservation in self._find_reservations(jobs):
             self._release_if_held(reservation)
+
+    def _subscribe(self, subscription: Subscription, now_s: float) -> None:
+        self._end_abandoned()
+        self.core.subscribe(subscription, now_s)
+
+    def _end_with(self, iterator: object, subscription: Subscription) -> None:
+        """End a subscription at the first call or tick after its iterator has been freed.
+
+        The garbage collector can run in any thread, in the middle of the core, or while a lock is
+        held. The callback therefore only adds a key, which a signal cannot interrupt either.
+        """
+        subscription.iterator = ref(iterator, partial(self._abandoned.setdefault, subscription))
+
+    def _end_abandoned(self) -> None:
+        while self._abandoned:
+            self._unsubscribe(self._abandoned.popitem()[0])
 
     def _take(self, subscription: Subscription, job_type: JobType[T]) -> T | None:
         """Return the next prefetched job, or None. Raises RaftdError if the subscription failed."""

@@ -57,6 +57,7 @@ class LoopDriver(Driver):
 
     def _tick(self) -> None:
         self._timer, self._timer_s = None, inf
+        self._end_abandoned()
         if not self.core.tick(self._now_s):
             self._drop("")
         if self._connecting is None and self.core.wants_connection(self._now_s):

@@ -373,6 +373,7 @@ class ThreadDriver(Driver):
                     self._socket_ready(ready[self._fileno()])
                     if self._mailbox is not None:
                         self._mailbox.run()
+                self._end_abandoned()
                 now_s = self._now_s
                 if now_s >= self.core.next_tick() and not self.core.tick(now_s):
                     self._drop("")

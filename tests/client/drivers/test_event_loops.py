@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 import subprocess
@@ -197,3 +198,35 @@ def test_subscription_continues_after_a_timeout(cluster, name):
                 jobs.get(timeout)
         queue.put(name, "a")
         assert jobs.get(10).text == "a"
+
+
+def test_garbage_collector_does_not_enter_the_core(cluster):
+    """It can run while the core is half updated, or while a lock of `logging` is held."""
+    with Client(url(cluster)) as queue:
+        queue.put("collected", "a")
+        cycle = [queue.jobs("collected")]
+        cycle.append(cycle)
+        subscription = cycle[0]._subscription
+        queue.flush()
+        with queue._lock:
+            del cycle
+            gc.collect()
+            assert not subscription.is_closed
+        queue.reserve("collected", timeout=0).delete()
+
+
+def test_garbage_collector_of_another_thread_does_not_use_the_event_loop(cluster):
+    async def work():
+        async with AsyncClient(url(cluster)) as queue:
+            await queue.put("collected-asyncio", "a")
+            iterators, ended, threads = [queue.jobs("collected-asyncio")], asyncio.Event(), set()
+            await queue.flush()
+            iterators[0].on_arrival(lambda: (threads.add(threading.get_ident()), ended.set()))
+            subscription = iterators[0]._subscription
+            await asyncio.to_thread(iterators.clear)
+            while not subscription.is_closed:  # without any further call
+                ended.clear()
+                await ended.wait()
+            return threads
+
+    assert asyncio.run(asyncio.wait_for(work(), 30)) == {threading.get_ident()}
