@@ -8,7 +8,12 @@ from contextlib import suppress
 from functools import cache
 from typing import NamedTuple
 
-from raftd.client.url_parameters import describe_file, parse_parameters, without_secrets
+from raftd.client.url_parameters import (
+    describe_file,
+    parse_parameters,
+    to_absolute,
+    without_secrets,
+)
 
 log = logging.getLogger("raftd.client")
 
@@ -36,6 +41,8 @@ class CredentialFiles:
         self._password_file = password_file
         self._credentials = Credentials(token, user)
         self._read()
+        self._token_file = token_file and to_absolute(token_file)
+        self._password_file = password_file and to_absolute(password_file)
 
     def _read(self) -> None:
         token = (

@@ -30,6 +30,11 @@ def describe_file(parameter: str, path: str) -> str:
     return path if os.path.exists(path) else f"{parameter}=FILE"
 
 
+def to_absolute(path: str) -> str:
+    """Return a file name that stays valid if the program changes its working directory."""
+    return path if os.path.isabs(path) else os.path.join(os.getcwd(), path)
+
+
 def parse_parameters(url: str) -> dict[str, str]:
     """Return the parameters of a URL by name. Raises ValueError.
 

@@ -23,6 +23,7 @@ from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.testing import StringTransport
 
+from raftd.client import AsyncClient
 from raftd.client.admin_connection import AdminConnection
 from raftd.client.drivers.twisted import build_tls_wrapper
 from raftd.client.tls import SecureSocket, TlsFiles, parse_tls_files, tunnel
@@ -261,3 +262,13 @@ def test_error_for_an_encrypted_key_names_the_passphrase(directory, tmp_path, lo
     files = TlsFiles(f"{directory}/ca.pem", f"{directory}/me.pem", f"{tmp_path}/me.key")
     with pytest.raises(ValueError, match=r"me\.key: the key is encrypted: remove its passphrase"):
         load(files)
+
+
+def test_files_are_reloaded_after_a_change_of_directory(directory, tmp_path, monkeypatch):
+    monkeypatch.chdir(directory)
+    (directory / "me.token").write_text("old")
+    queue = AsyncClient("raftds://a?ca=ca.pem&certificate=me.pem&key=me.key&token=me.token")
+    monkeypatch.chdir(tmp_path)
+    (directory / "me.token").write_text("new")
+    assert queue._tls.context().get_ca_certs()
+    assert queue._credentials.read().token == "new"

@@ -30,6 +30,7 @@ from raftd.client.errors import NO_ROOM_ERRORS
 from raftd.client.retry import Duration, Retry, to_seconds
 from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.client.url import parse_addresses, url_or_default
+from raftd.client.url_parameters import to_absolute
 from raftd.client.verdicts import is_failure
 from raftd.errors import RaftdError
 from raftd.limits import MAX_CREDIT, MAX_SILENCE_S, MIN_SILENCE_S
@@ -103,6 +104,7 @@ class Driver(ABC):
         self._tls = parse_tls_files(url_or_default(url))
         if self._tls is not None:
             self._check_tls(self._tls)
+            self._tls = TlsFiles(*(path and to_absolute(path) for path in self._tls))
         self._credentials = parse_credentials(url_or_default(url))
         self._timeout_s = timeout
         self._background_calls = 0  # number of pending calls with `wait=False`
