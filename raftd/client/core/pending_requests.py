@@ -230,7 +230,7 @@ class Requests(ABC):
         return self._session
 
     def renew_identity(self, name: str) -> None:
-        """Set the name and choose a new token. Call this only before the first connection."""
+        """Set the name and choose a new token, so that the next connection opens a session."""
         self._name, self.token = name, self._random.randbytes(SESSION_TOKEN_BYTES)
 
     def wants_connection(self, now_s: float) -> bool:

@@ -133,7 +133,7 @@ class AsyncDriver(LoopDriver):
         loop = asyncio.get_running_loop()
         if self._loop is None:
             self._loop = loop
-            self._start()
+            self._tick()
         elif self._loop is not loop:
             raise RuntimeError("this AsyncClient is bound to a different event loop")
         return loop

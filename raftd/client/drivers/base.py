@@ -50,8 +50,10 @@ def _disconnect_forked() -> None:
 
     Otherwise, the connections would stay open after the parent has exited. The descriptors are
     redirected to /dev/null rather than freed, because the objects that own them will close them.
+    This happens only once: a daemon closes all descriptors, and reuses their numbers.
     """
     connected = [number for driver in _drivers if (number := driver._fileno()) >= 0]
+    _drivers.clear()
     if connected:
         with open(os.devnull, "r+b", buffering=0) as null:
             for number in connected:
@@ -146,6 +148,16 @@ class Driver(ABC):
     @abstractmethod
     def _fileno(self) -> int:
         """Return the file descriptor of the connection, or -1 if there is no connection."""
+
+    def _adopt(self) -> None:
+        """Make the client belong to this process, with a separate session.
+
+        Servers such as twistd and gunicorn can fork after the client was created. Children with the
+        same token would share a session, and receive the replies to each other's puts.
+        """
+        self._pid = os.getpid()
+        self.core.renew_identity(self._client_name)
+        _drivers.add(self)
 
     def _check_tls(self, files: TlsFiles) -> None:
         """Raise ValueError if the TLS files are unusable. They are reloaded for each connection."""

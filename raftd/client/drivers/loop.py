@@ -44,18 +44,9 @@ class LoopDriver(Driver):
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
         """Start a connection attempt, which ends with `_connection_made` or `_drop`."""
 
-    def _start(self) -> None:
-        """Start the driver, which belongs to the process that starts it first.
-
-        Servers such as twistd and gunicorn can fork after the client was created. Children with the
-        same token would share a session, and receive the replies to each other's puts.
-        """
-        if self._timer_s == -inf:
-            self._pid = os.getpid()
-            self.core.renew_identity(self._client_name)
-        self._tick()
-
     def _tick(self) -> None:
+        if os.getpid() != self._pid:
+            self._adopt()
         self._timer, self._timer_s = None, inf
         self._end_abandoned()
         if not self.core.tick(self._now_s):

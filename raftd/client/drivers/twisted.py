@@ -100,7 +100,7 @@ class TwistedDriver(LoopDriver, Service):
     def startService(self) -> None:
         # Twisted does not annotate this method.
         super().startService()  # type: ignore[no-untyped-call]
-        self._start()
+        self._tick()
 
     def stopService(self) -> Deferred[None]:
         """Wait for pending `wait=False` calls, release unfinished jobs, and end the session."""

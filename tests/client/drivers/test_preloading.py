@@ -57,3 +57,17 @@ def test_subscription_stops_after_twistd_has_daemonized(fork):
     jobs.get().addErrback(lambda failure: errors.append(failure.type))
     jobs.stop()
     assert errors == [Unreachable]
+
+
+def test_subscription_stops_if_the_client_was_started_before_twistd_daemonized(fork):
+    reactor = MemoryReactorClock()
+    queue = TwistedClient(_URL, reactor=reactor)
+    queue.startService()
+    inherited = queue.core.token
+    fork()
+    reactor.advance(1)
+    jobs, errors = queue.jobs("mail"), []
+    jobs.get().addErrback(lambda failure: errors.append(failure.type))
+    jobs.stop()
+    assert errors == [Unreachable]
+    assert queue.core.token != inherited

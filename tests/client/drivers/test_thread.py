@@ -179,3 +179,20 @@ def test_greenlet_in_a_forked_process_does_not_take_over_the_session(cluster):
     log = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stderr
     assert "taken over" not in log
     assert "Traceback" not in log
+
+
+def test_child_of_a_daemon_keeps_a_file_with_the_number_of_the_connection(cluster, tmp_path):
+    with Client(url(cluster)) as queue, open(tmp_path / "log", "wb") as log:
+        queue.connect()
+        number = queue._fileno()
+        if (daemon := os.fork()) == 0:
+            try:
+                os.dup2(log.fileno(), number)
+                if os.fork() == 0:
+                    os.write(number, b"written")
+                else:
+                    os.wait()
+            finally:
+                os._exit(0)
+        os.waitpid(daemon, 0)
+    assert (tmp_path / "log").read_bytes() == b"written"
