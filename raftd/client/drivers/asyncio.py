@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from ssl import SSLError
 from typing import Any, Self
 
 from raftd.client.calls.base import Call, T
+from raftd.client.core.core import END_TIMEOUT_S
 from raftd.client.core.reservations import Subscription
 from raftd.client.drivers.base import JobType
 from raftd.client.drivers.loop import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
@@ -52,6 +54,13 @@ class AsyncDriver(LoopDriver):
         ended: asyncio.Future[object] = self._loop.create_future()
         try:
             await asyncio.wait([ended], timeout=self._start_close(keeps_jobs, ended.set_result))
+        except asyncio.CancelledError:
+            # anyio cancels each wait in a cancelled scope. Unsent deletes would repeat their jobs.
+            deadline_s = self._now_s + END_TIMEOUT_S
+            while not ended.done() and self._now_s < deadline_s:
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([ended], timeout=deadline_s - self._now_s)
+            raise
         finally:
             self._stop()
         return ended.result() if ended.done() else None

@@ -230,3 +230,24 @@ def test_garbage_collector_of_another_thread_does_not_use_the_event_loop(cluster
             return threads
 
     assert asyncio.run(asyncio.wait_for(work(), 30)) == {threading.get_ident()}
+
+
+def test_cancelled_close_sends_the_remaining_deletes(cluster, monkeypatch):
+    monkeypatch.setattr("raftd.client.drivers.asyncio.END_TIMEOUT_S", 60, raising=False)
+    monkeypatch.setattr("raftd.client.core.pending_requests._MAX_IN_FLIGHT", 1)
+    errors = []
+
+    async def work():
+        queue = AsyncClient(url(cluster))
+        await queue.put_many("cancelled-close", ["a", "b", "c"])
+        for job in await queue.reserve_many("cancelled-close", count=3):
+            job.on_finished(errors.append)
+            await job.delete(wait=False)
+        task = asyncio.create_task(queue.close())
+        while not task.done():  # as in a cancelled scope of anyio
+            await asyncio.sleep(0)
+            task.cancel()
+        assert task.cancelled()
+
+    asyncio.run(work())
+    assert errors == [None] * 3
