@@ -53,7 +53,11 @@ class AsyncDriver(LoopDriver):
             return None
         ended: asyncio.Future[object] = self._loop.create_future()
         try:
-            await asyncio.wait([ended], timeout=self._start_close(keeps_jobs, ended.set_result))
+            timeout_s = self._start_close(keeps_jobs, ended.set_result)
+            if self._loop.is_closed():  # it can neither read a reply nor abort its transport
+                self._stream = None
+                return None
+            await asyncio.wait([ended], timeout=timeout_s)
         except asyncio.CancelledError:
             # anyio cancels each wait in a cancelled scope. Unsent deletes would repeat their jobs.
             deadline_s = self._now_s + END_TIMEOUT_S

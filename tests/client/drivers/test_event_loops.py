@@ -251,3 +251,14 @@ def test_cancelled_close_sends_the_remaining_deletes(cluster, monkeypatch):
 
     asyncio.run(work())
     assert errors == [None] * 3
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # a closed loop cannot close its transport
+def test_close_releases_jobs_after_the_event_loop_has_ended(cluster):
+    with Client(url(cluster)) as observer:
+        observer.put("second-run", "a")
+        queue = AsyncClient(url(cluster))
+        asyncio.run(queue.reserve("second-run"))
+        asyncio.run(queue.close())
+        assert observer.reserve("second-run", timeout=30).attempts == 0
+        gc.collect()
