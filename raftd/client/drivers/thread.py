@@ -102,9 +102,13 @@ class ThreadDriver(Driver):
         key = os.getpid(), url, number, silence_limit, os.environ.get("RAFTD_TOKEN")
         client: Self | None = _shared.get(key)
         if client is None or client.core.is_closed:
-            client = _shared[key] = cls(url, silence_limit=silence_limit)
-            atexit.register(client.close)
-        return client
+            created = cls(url, silence_limit=silence_limit)
+            if _shared.get(key) is client:
+                _shared[key] = created
+                atexit.register(created.close)
+            else:  # another thread was faster
+                created.close()
+        return cast(Self, _shared[key])
 
     def close(self) -> None:
         """Wait for pending `wait=False` calls, release unfinished jobs, and end the session."""

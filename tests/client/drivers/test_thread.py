@@ -196,3 +196,18 @@ def test_child_of_a_daemon_keeps_a_file_with_the_number_of_the_connection(cluste
                 os._exit(0)
         os.waitpid(daemon, 0)
     assert (tmp_path / "log").read_bytes() == b"written"
+
+
+def test_concurrent_first_calls_return_one_shared_client(unreachable_url):
+    created, results = [], []
+
+    class Overtaken(Client):
+        def __init__(self, *arguments, **options):
+            super().__init__(*arguments, **options)
+            created.append(self)
+            if len(created) == 1:
+                results.append(self.shared(unreachable_url))
+
+    with Overtaken.shared(unreachable_url) as queue:
+        assert results == [queue]
+        assert created[0].core.is_closed
