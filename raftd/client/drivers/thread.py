@@ -346,8 +346,12 @@ class ThreadDriver(Driver):
             self._serve()
         finally:  # even after an unexpected exception, so that no call waits forever
             self._invoke(self._stop)
+            with self._lock:
+                self._drop("the client is closed")
             if self._mailbox is not None:
                 self._mailbox.close()
+            self._wake_in.close()
+            self._wake_out.close()
 
     def _serve(self) -> None:
         while True:
@@ -355,8 +359,7 @@ class ThreadDriver(Driver):
             with self._lock:
                 awaits_lookup = self.core.wants_connection(self._now_s) and not self._connect()
                 if self.core.is_closed:
-                    self._drop("the client is closed")
-                    break
+                    return
                 # Keep an earlier time, so that the next call need not wake the thread.
                 tick_s, now_s = self.core.next_tick(), self._now_s
                 if not now_s < self._wake_at_s < tick_s:
@@ -385,8 +388,6 @@ class ThreadDriver(Driver):
                     self._write()
                 except OSError as error:
                     self._drop(describe_connection_error(error))
-        self._wake_in.close()
-        self._wake_out.close()
 
     def _block_if_forked(self) -> None:
         """Suspend a greenlet that has survived a fork, so that the parent keeps its session.

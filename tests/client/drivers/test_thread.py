@@ -211,3 +211,14 @@ def test_concurrent_first_calls_return_one_shared_client(unreachable_url):
     with Overtaken.shared(unreachable_url) as queue:
         assert results == [queue]
         assert created[0].core.is_closed
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_connection_ends_with_the_thread(cluster):
+    with Client(url(cluster)) as observer, Client(url(cluster)) as queue:
+        id = queue.put("exit", "a")
+        queue.reserve("exit").on_cancelled(sys.exit)
+        queue.flush()
+        observer.cancel(id)
+        queue._thread.join(30)
+        assert queue._fileno() == -1
