@@ -27,13 +27,14 @@ class Mailbox:
         self._lock = lock
         self._wake = wake
         self._pid = os.getpid()
-        self._main_ident = threading.main_thread().ident
+        #: The thread that must post its steps, if there is one.
+        self.main_ident: int | None = None
         self._is_closed = False
         self.steps: deque[Callable[[], object]] = deque()
 
     def is_needed(self) -> bool:
         """Return whether this thread must post its steps. If not, run the earlier steps first."""
-        if threading.get_ident() == self._main_ident:
+        if threading.get_ident() == self.main_ident:
             return not self._lock._is_owned()
         if self.steps and not self._lock._is_owned():
             with self._lock:

@@ -50,8 +50,6 @@ class ThreadDriver(Driver):
 
     #: A class attribute, because another thread can fork before the constructor has finished.
     _socket: socket.socket | SecureSocket | None = None
-    #: None with gevent, where a signal handler can interrupt the I/O thread as well.
-    _mailbox: Mailbox | None = None
 
     def __init__(
         self,
@@ -83,10 +81,12 @@ class ThreadDriver(Driver):
         self._taken_s = -inf  # time at which the main thread last received a prefetched job
         self._is_connecting = False  # includes the TLS handshake
         self._unsent = b""
+        self._mailbox = Mailbox(self._lock, self._wake)
         self._thread = threading.Thread(target=self._run, name="raftd client", daemon=True)
         self._thread.start()
+        # With gevent, a signal handler can interrupt the I/O thread as well.
         if self._thread.native_id != threading.get_native_id():
-            self._mailbox = Mailbox(self._lock, self._wake)
+            self._mailbox.main_ident = threading.main_thread().ident
 
     @classmethod
     def shared(
@@ -156,19 +156,19 @@ class ThreadDriver(Driver):
             raise RuntimeError("a client cannot be used after a fork; create one in each process")
 
     def _invoke(self, method: Callable[[*Arguments, float], T], *arguments: *Arguments) -> T:
-        if self._mailbox is not None and self._mailbox.is_needed():
+        if self._mailbox.is_needed():
             return self._mailbox.call(partial(super()._invoke, method, *arguments))
         return super()._invoke(method, *arguments)
 
     def _post(self, step: Callable[[], object]) -> None:
-        if self._mailbox is not None and self._mailbox.is_needed():
-            self._post_for_next_reply(self._mailbox, step)
+        if self._mailbox.is_needed():
+            self._post_for_next_reply(step)
         else:
             super()._post(step)
 
-    def _post_for_next_reply(self, mailbox: Mailbox, step: Callable[[], object]) -> None:
+    def _post_for_next_reply(self, step: Callable[[], object]) -> None:
         """Post a step that can wait until a reply wakes the I/O thread, if one is expected."""
-        mailbox.post(step, wakes=False)
+        self._mailbox.post(step, wakes=False)
         # Check after posting: the I/O thread runs the steps after it has processed a reply.
         if not self.core.expects_reply:
             self._wake()
@@ -178,8 +178,8 @@ class ThreadDriver(Driver):
         if threading.current_thread() is self._thread:
             raise RuntimeError("cannot call client methods from a client callback")
         self._check_process()
-        mailbox = self._mailbox if self._mailbox and self._mailbox.is_needed() else None
-        if mailbox is not None and call.is_background and self._post_delete(mailbox, call):
+        must_post = self._mailbox.is_needed()
+        if must_post and call.is_background and self._post_delete(call):
             return call.convert(None)
         completed = self._new_queue()  # much faster than an Event
         replies: list[Any] = []
@@ -199,11 +199,11 @@ class ThreadDriver(Driver):
             self.core.cancel_call(done, now_s)
 
         try:
-            if mailbox is None:
+            if not must_post:
                 with self._lock:
                     self._start_call(call, done)
             else:
-                mailbox.post(partial(self._start_posted_call, call, done))
+                self._mailbox.post(partial(self._start_posted_call, call, done))
             completed.get()
             return call.parse(replies[0])
         except BaseException as error:
@@ -218,7 +218,7 @@ class ThreadDriver(Driver):
         except Exception as error:  # the request cannot be encoded
             done(Refused(f"invalid request: {error}"))
 
-    def _post_delete(self, mailbox: Mailbox, call: Call[Any]) -> bool:
+    def _post_delete(self, call: Call[Any]) -> bool:
         """Post a delete without waiting for the I/O thread, if a batch can delay it anyway."""
         operation, reservation = call.operation, call.reservation
         is_plain = isinstance(operation, operations.Delete) and can_batch(operation)
@@ -227,13 +227,13 @@ class ThreadDriver(Driver):
             return False
         # A job takes two steps, so this returns credit when half of the prefetched jobs are done.
         prefetch = reservation.subscription.prefetch if reservation.subscription else 0
-        is_due = len(mailbox.steps) // 2 == prefetch // 2
-        post = mailbox.post if is_due else partial(self._post_for_next_reply, mailbox)
+        is_due = len(self._mailbox.steps) // 2 == prefetch // 2
+        post = self._mailbox.post if is_due else self._post_for_next_reply
         try:
             post(partial(self._queue_call, call, ignore))
             reservation.is_deleted = True
         except BaseException:  # the caller was interrupted
-            mailbox.call(ignore)  # afterwards, `is_held` shows whether the delete was posted
+            self._mailbox.call(ignore)  # afterwards, `is_held` shows whether the delete was posted
             raise
         return True
 
@@ -256,14 +256,14 @@ class ThreadDriver(Driver):
             woken.put(None)
 
     def _take(self, subscription: Subscription, job_type: JobType[T]) -> T | None:
-        if self._mailbox is None or not self._mailbox.is_needed():
+        if not self._mailbox.is_needed():
             return super()._take(subscription, job_type)
         reservation = None
         try:
             if subscription.is_suspended:
                 self._invoke(self._resume, subscription)
             while (reservation := subscription.pop()) is not None:
-                if self._hand_over(self._mailbox, subscription, reservation):
+                if self._hand_over(subscription, reservation):
                     self._taken_s = self._now_s
                     return job_type(self, reservation)
         except BaseException:  # the caller was interrupted
@@ -273,13 +273,17 @@ class ThreadDriver(Driver):
             raise subscription.error
         return None
 
-    def _hand_over(self, mailbox: Mailbox, subscription: Subscription, taken: Reservation) -> bool:
+    def _hand_over(self, subscription: Subscription, taken: Reservation) -> bool:
         """Wait for the I/O thread only if it must send a request before the job starts."""
-        may_be_peak = not self.core.batches_deletes if mailbox.steps else subscription.is_at_peak
+        may_be_peak = (
+            not self.core.batches_deletes if self._mailbox.steps else subscription.is_at_peak
+        )
         has_timer = taken.job.time_limit_ms or taken.job.ttl_left_ms is not None
         if has_timer or may_be_peak:
             return self._invoke(self.core.deliver, subscription, taken)
-        mailbox.post(partial(self.core.deliver, subscription, taken, self._now_s), wakes=False)
+        self._mailbox.post(
+            partial(self.core.deliver, subscription, taken, self._now_s), wakes=False
+        )
         return not taken.lost
 
     def _next(
@@ -307,7 +311,7 @@ class ThreadDriver(Driver):
     def _wait_for_change(self, subscription: Subscription, timeout_s: float) -> None:
         woken = self._new_queue()
         self._consumers.add(woken)
-        if self._mailbox is not None and self._mailbox.steps:
+        if self._mailbox.steps:
             self._wake()  # the steps return credit
         has_ended = self.core.is_closed or subscription.is_closed or subscription.error
         if not (subscription.ready or subscription.is_suspended or has_ended):
@@ -348,8 +352,7 @@ class ThreadDriver(Driver):
             self._invoke(self._stop)
             with self._lock:
                 self._drop("the client is closed")
-            if self._mailbox is not None:
-                self._mailbox.close()
+            self._mailbox.close()
             self._wake_in.close()
             self._wake_out.close()
 
@@ -374,12 +377,10 @@ class ThreadDriver(Driver):
                 if self._wake_in.fileno() in ready:
                     with suppress(BlockingIOError):
                         self._wake_in.recv(4096)
-                if self._mailbox is not None:
-                    self._mailbox.run()
+                self._mailbox.run()
                 if self._fileno() in ready:
                     self._socket_ready(ready[self._fileno()])
-                    if self._mailbox is not None:
-                        self._mailbox.run()
+                    self._mailbox.run()
                 self._end_abandoned()
                 now_s = self._now_s
                 if now_s >= self.core.next_tick() and not self.core.tick(now_s):
