@@ -27,7 +27,7 @@ class Mailbox:
         self._lock = lock
         self._wake = wake
         self._pid = os.getpid()
-        #: The thread that must post its steps, if there is one.
+        #: The thread that must post its steps, or None with gevent.
         self.main_ident: int | None = None
         self._is_closed = False
         self.steps: deque[Callable[[], object]] = deque()

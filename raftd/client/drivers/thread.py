@@ -275,15 +275,12 @@ class ThreadDriver(Driver):
 
     def _hand_over(self, subscription: Subscription, taken: Reservation) -> bool:
         """Wait for the I/O thread only if it must send a request before the job starts."""
-        may_be_peak = (
-            not self.core.batches_deletes if self._mailbox.steps else subscription.is_at_peak
-        )
+        mailbox = self._mailbox
+        may_be_peak = not self.core.batches_deletes if mailbox.steps else subscription.is_at_peak
         has_timer = taken.job.time_limit_ms or taken.job.ttl_left_ms is not None
         if has_timer or may_be_peak:
             return self._invoke(self.core.deliver, subscription, taken)
-        self._mailbox.post(
-            partial(self.core.deliver, subscription, taken, self._now_s), wakes=False
-        )
+        mailbox.post(partial(self.core.deliver, subscription, taken, self._now_s), wakes=False)
         return not taken.lost
 
     def _next(
