@@ -16,7 +16,7 @@ from celery.result import GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from raftd.celery import endings, read_ahead, signals  # noqa: F401 - `signals` marks follow-up puts
-from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, FinishedMember
+from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, FinishedMember, abandon_on_error
 from raftd.client import Client, RaftdError, Refused, ResultGone
 from raftd.client.brokers.batches import Steps, run_steps
 from raftd.client.brokers.bounded_client import bound_outside_worker
@@ -359,6 +359,8 @@ class RaftdBackend(KeyValueStoreBackend):
         # A redelivered task sends the same chord again, which must not repeat the callback.
         if not (task and (task.request.delivery_info or {}).get("redelivered")):
             self._persist(self._chord(group_id).restart)
+        if not task:  # a task runs again, and can then send the remaining members
+            abandon_on_error(self._chord(group_id))
         links, key = self._values.links, self._to_header_key(group_id)
         for task_id in endings.find_last_ids(body):
             links.set(self._to_key(task_id), [key])

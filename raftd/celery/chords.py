@@ -8,29 +8,37 @@ claim, and sends the callback again with the same idempotency key.
 The values of an unfinished chord form a set, which the cluster evicts only as a whole. The first
 member that then finds the set's mark claims the chord in the same way, and fails it. The
 idempotency key names the store of the members, and therefore outlasts evictions.
+
+A chord whose sender fails can never complete. The sender then marks it as *abandoned*, and the
+members that it has sent remove their own values.
 """
 
 from __future__ import annotations
 
 import logging
 import re
-from functools import partial
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial, wraps
 from math import inf
 from typing import Any, NamedTuple, cast
 
-from celery import exceptions, states
+from celery import canvas, exceptions, states
 from celery.backends.base import Backend
 from celery.canvas import maybe_signature
 from celery.result import GroupResult, allow_join_result, result_from_tuple
+from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
-from raftd.client import Client
+from raftd.client import Client, RaftdError
 from raftd.client.brokers.batches import Steps, require, run_steps
 from raftd.client.brokers.follow_ups import persist
 from raftd.client.brokers.result_links import to_members_key
 from raftd.client.brokers.result_store import EVICTED_MARK, ResultStore, describe_mark
 from raftd.client.brokers.store_names import to_nested_name, to_set_name
 from raftd.client.calls.base import Call
+from raftd.client.errors import CONNECTION_ERRORS
 
 log = logging.getLogger("raftd.celery")
 
@@ -38,6 +46,7 @@ DEFAULT_NAMESPACE = "celery"
 #: Seconds for which an ended chord ignores redelivered tasks.
 _ENDED_S = 3_600
 _ENDED = b""
+_ABANDONED = b"abandoned"
 #: A size that no chord reaches.
 _UNKNOWN_SIZE = 1 << 62
 #: The part of a chord's key that names its set. The cluster derives the same name from the puts of
@@ -91,7 +100,7 @@ class ChordState:
             self._values.links.read(self._key),
             *self._read_marks(),
         )
-        if claim == _ENDED or any(mark is not None for mark in marks):
+        if claim in (_ENDED, _ABANDONED) or any(mark is not None for mark in marks):
             self._remove()
             unmarking = (store.deleting_mark(self._set_name) for store in self._marked)
             run_steps(self.client, self._values.deleting(self._claim_key), *unmarking)
@@ -99,6 +108,11 @@ class ChordState:
             self._values.delete(self._key)
         if EVICTED_MARK in marks:  # that record cannot be removed; see `_find_mark`
             self.set_size(_UNKNOWN_SIZE)
+
+    def abandon(self) -> None:
+        """Remove the values of a chord that lacks members, unless it has been claimed."""
+        if self._values.add(self._claim_key, _ABANDONED, self._ttl_s):
+            self._remove()
 
     def set_size(self, size: int) -> None:
         """Record the size of the header. Celery knows it only when it sends the last member."""
@@ -119,6 +133,11 @@ class ChordState:
             self._members.set(member, outcome, self._ttl_s, set_name=name)
         reads = self._members.read_count(), self._values.read(self._claim_key)
         (count, claim), size, mark = yield from self._reading(*reads)
+        if claim == _ABANDONED:
+            yield from self._members.deleting(member)
+            # If the chord has been restarted meanwhile, the deleted value can be of the new run.
+            (claim,) = yield from require(self._values.read(self._claim_key))
+            return claim != _ABANDONED and (yield from self.recording(member, outcome, is_success))
         return claim is not None or mark is not None or (size is not None and count >= size)
 
     def complete(self, member: str) -> ChordCompletion | None:
@@ -198,6 +217,39 @@ def _find_mark(marks: list[str | None], has_size: bool) -> str | None:
     """Return the mark of a dropped chord. With a size, an evicted mark is of an earlier run."""
     ignored = (None, EVICTED_MARK) if has_size else (None,)
     return next((mark for mark in marks if mark not in ignored), None)
+
+
+#: The chords to abandon if the innermost call that sends a chord fails.
+_sent_chords: ContextVar[list[ChordState]] = ContextVar("raftd_sent_chords")
+
+
+def abandon_on_error(chord: ChordState) -> None:
+    """Abandon the chord that is being sent if one of its members cannot be sent."""
+    _sent_chords.get([]).append(chord)
+
+
+def _watch_sending(run: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the method that sends a chord. Celery does not report its errors to the backend."""
+
+    @wraps(run)
+    def send(*arguments: Any, **options: Any) -> Any:
+        previous = _sent_chords.set([])
+        try:
+            return run(*arguments, **options)
+        except (OperationalError, *CONNECTION_ERRORS):
+            raise  # all members may have been stored
+        except Exception:  # serializers and generators can raise any exception
+            for chord in _sent_chords.get():
+                with suppress(RaftdError):
+                    chord.abandon()
+            raise
+        finally:
+            _sent_chords.reset(previous)
+
+    return send
+
+
+canvas.chord.run = _watch_sending(canvas.chord.run)
 
 
 class FinishedMember:

@@ -113,6 +113,63 @@ def test_rejected_member_fails_the_sending_of_its_chord(app, monkeypatch, number
     assert [request.args for request in requests] == [[0], [1], [2]]
 
 
+def send_in_part(app, monkeypatch, chord):
+    """Send a chord whose member 2 is rejected, and return the requests of the stored members."""
+    with monkeypatch.context() as patches:
+        reject_member(patches, app, 2, repeat(r.TubeFull()))
+        with pytest.raises(TubeFull):
+            chord.delay()
+    return take_requests(app)
+
+
+def create_chord(app, size):
+    members = [app.signature("member", [number]) for number in range(size)]
+    return celery.chord(members, app.signature("callback"), app=app)
+
+
+@pytest.mark.parametrize("size", [3, 5])
+def test_chord_with_a_rejected_member_leaves_no_tube(app, raftd, monkeypatch, size):
+    requests = send_in_part(app, monkeypatch, create_chord(app, size))
+    finish(app, *requests)
+    assert not [stats for stats in raftd.tubes() if requests[0].group in stats.tube]
+    assert take_requests(app) == []
+
+
+def test_chord_whose_generator_fails_leaves_no_tube(app, raftd):
+    requests = []
+
+    def generate():
+        yield from (app.signature("member", [number]) for number in range(5))
+        requests.extend(take_requests(app))
+        finish(app, *requests)
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        celery.chord(generate(), app.signature("callback"), app=app).delay()
+    assert not [stats for stats in raftd.tubes() if requests[0].group in stats.tube]
+
+
+def test_abandoned_chord_can_be_sent_again_while_a_member_finishes(app, monkeypatch):
+    chord = create_chord(app, 3)
+    chord.freeze()
+    late, _ = send_in_part(app, monkeypatch, chord)
+    deleting, others = result_store.ResultStore.deleting, []
+
+    def send_again_and_delete(store, *keys):
+        monkeypatch.undo()
+        chord.delay()
+        first, *rest = take_requests(app)
+        assert first.group == late.group
+        finish(app, first)
+        others.extend(rest)
+        return deleting(store, *keys)
+
+    monkeypatch.setattr(result_store.ResultStore, "deleting", send_again_and_delete)
+    finish(app, late)
+    finish(app, *others)
+    assert [request.args for request in take_requests(app)] == [[[0, 1, 2]]]
+
+
 @pytest.mark.parametrize("failures", [1, 2], ids=["by the pipeline", "by kombu"])
 def test_member_without_a_reply_is_put_again(app, monkeypatch, failures):
     errors = repeat(Unreachable("no node"), failures)
