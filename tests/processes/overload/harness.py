@@ -6,6 +6,7 @@ of the node, and their limits are scaled to the speed of the machine (`tests/pro
 
 from __future__ import annotations
 
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -50,6 +51,15 @@ def _count_stalls(cluster: ProcessCluster) -> dict[int, float]:
     }
 
 
+def count_unexplained_elections(first_term: int, last_term: int, led: set[int], stalls: int) -> int:
+    """Return the number of elections that `stalls` cannot have caused.
+
+    A stall deposes at most one leader. `led` has the terms in which a leader was seen: other terms
+    can be split votes, which belong to the election that follows them.
+    """
+    return max(0, len((led | {last_term}) - {first_term}) - stalls)
+
+
 class Observer:
     """A context manager that observes a node as another client, which keeps asking for `stats`."""
 
@@ -59,6 +69,7 @@ class Observer:
         self._client = cluster.client(node)
         self._stalls = _count_stalls(cluster)
         self._term = get_status(cluster, node).term
+        self._led_terms: set[int] = set()
         self._is_stopping = threading.Event()
 
     def __enter__(self) -> Self:
@@ -77,15 +88,17 @@ class Observer:
             started_s = measure_cpu_s(process)
             size = int(self._client.ask(b"stats").split()[1])
             samples.append(1000 * (measure_cpu_s(process) - started_s))
-            self._client.read_body(size)
+            stats = dict(re.findall(rb"^(term|leader): (\d+)", self._client.read_body(size), re.M))
+            if int(stats[b"leader"]):
+                self._led_terms.add(int(stats[b"term"]))
         return max(samples)
 
     def check(self, capsys, subject: str, work_ms: float = WORK_MS, floods: int = 0) -> None:
         """Check that the node has delayed neither its ticks nor this client, and kept leadership.
 
-        `floods` is the number of connections that sent without waiting for replies. An election is
-        accepted only if a node has recorded a stall: the limit on its work excludes the node itself
-        as the cause.
+        `floods` is the number of connections that sent without waiting for replies. Each election
+        needs a recorded stall of its own: the limit on its work excludes the node itself as the
+        cause.
         """
         status, stats_ms = get_status(self._cluster, self._node), self._stats_ms.result()
         factor = max(self._slowness, slowness())
@@ -100,11 +113,13 @@ class Observer:
             capsys,
             f"{subject}; up to {status.longest_work_ms:.0f} ms of work between ticks (limit "
             f"{max_work_ms:.0f}), and {stats_ms:.0f} ms during `stats` (limit {max_stats_ms:.0f}); "
-            f"{stalls:.0f} stalls, {status.term - self._term} elections",
+            f"{stalls:.0f} stalls, {status.term - self._term} new terms",
         )
         assert status.longest_work_ms <= max_work_ms
         assert stats_ms <= max_stats_ms
-        assert status.term == self._term or stalls
+        assert not count_unexplained_elections(
+            self._term, status.term, self._led_terms, int(stalls)
+        )
 
 
 def print_result(capsys, text: str) -> None:
