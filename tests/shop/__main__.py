@@ -70,7 +70,7 @@ def try_soak(arguments):
     started_s = time.monotonic()
     with Shop(create_directory(), **SETTINGS) as shop:
         soak = Soak(shop, arguments.soak, Random(arguments.seed))
-        problems = [*run_trial(shop, soak.run), *soak.find_problems()]
+        problems = [*run_trial(shop, soak.run), *soak.trends.find_growth()]
     soak.trends.plot(arguments.plot)
     print(*soak.trends.describe(), f"the plot is in {arguments.plot}", sep="\n")
     return report("soak", shop, problems, started_s)

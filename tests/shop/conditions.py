@@ -91,6 +91,7 @@ def memory_limit(shop, random):
     Tasks cannot finish at the limit of the last release, so there the tubes stay paused meanwhile.
     """
     shop.ledger.allows_gone_results = True
+    shop.ledger.allowed_errors.add("TubeFull")
     since_s, rejections_s = time.time(), shop.ledger.rejections_s["TubeFull"]
     with ExitStack() as pause:
         pause.enter_context(paused(shop, *TUBES))
@@ -106,6 +107,7 @@ def _shrunk(shop, node):
     def resize(size_bytes):
         subprocess.run(["mount", "-o", f"remount,size={size_bytes}", path], check=True)
 
+    shop.ledger.allowed_errors.add("TubeFull")
     path = shop.cluster.find_disk(node)
     resize(shutil.disk_usage(path).used + LOW_DISK_BYTES)
     yield
@@ -131,6 +133,7 @@ def _policies(shop, changes):
 
 def full_tube(shop, random):
     """The tubes to which running jobs add their next steps have room for one job."""
+    shop.ledger.allowed_errors.add("TubeFull")
     tubes = ("mail", "chores", "celery", "dramatiq", "taskiq", "django")
     with _policies(shop, {tube: {"max_jobs": 1} for tube in tubes}):
         yield
@@ -143,6 +146,7 @@ def changed_policy(shop, random):
 
 
 def exhausted_quota(shop, random):
+    shop.ledger.allowed_errors.add("OverQuota")
     for user in USERS:
         shop.cluster.run_command("user", "quota", user, "--jobs", 5)
     yield
@@ -179,6 +183,7 @@ def _when_busy(shop, random, act):
 def revoked_right(shop, random):
     """The workers may not work, and the storefront may not put, or may not read."""
     right, since_s = random.choice(["put", "read"]), time.time()
+    shop.ledger.allowed_errors.add("NotAuthorized")
     pace_s = shop.pace_s
     shop.set_pace(min(pace_s, BUSY_PACE_S))
     shop.cluster.run_command("revoke", "worker", "work", "*")
@@ -193,6 +198,7 @@ def revoked_right(shop, random):
 
 def rolling_upgrade(shop, random):
     """The nodes restart one at a time with this version. They start with the last release."""
+    shop.ledger.allowed_errors.add("Draining")
     cluster = shop.cluster
     cluster.source = ROOT
     for node in random.sample(cluster.nodes, len(cluster.nodes)):
@@ -233,6 +239,7 @@ def backup_and_restore(shop, random):
 
 
 def drained_node(shop, random):
+    shop.ledger.allowed_errors.add("Draining")
     process = shop.cluster.running[random.choice(shop.cluster.nodes)].process
     process.send_signal(signal.SIGUSR1)
     yield

@@ -1,6 +1,6 @@
 """Run the shop: three nodes with TLS, users, quotas and policies, the workers and the storefront.
 
-Like a service manager, the deployment restarts a worker that exits.
+Like a service manager, the deployment restarts a worker that exits, and records the exit.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ POLICIES = {
     "payments": {"max_attempts": 4, "dead_letter": "payments.dead", "retain_s": RESULT_TTL_S},
     "ledger": {"ordered": True, "on_dead": "hold"},
     "images": {"retain_s": RESULT_TTL_S, "concurrency": 4},
+    "albums": {"retain_s": RESULT_TTL_S},
     "chores": {"retain_s": RESULT_TTL_S},
     "django": {"retain_s": RESULT_TTL_S},
 }
@@ -120,6 +121,8 @@ class Shop(ExitStack):
         self.destroyed_ids = set()
         self._program_source = program_source
         self._exiting = []
+        #: The time at which each program last started, and the size of its log at that time.
+        self._starts = {}
         self._records = RecordReader(directory)
 
     def __enter__(self):
@@ -171,6 +174,7 @@ class Shop(ExitStack):
             }
             arguments = WORKERS.get(kind, "-m tests.shop.storefront").format(name=name).split()
             with (self.directory / f"{name}.log").open("ab") as log:
+                self._starts[name] = time.time(), log.tell()
                 self.programs[name] = subprocess.Popen(
                     [sys.executable, *arguments],
                     cwd=self.directory,
@@ -185,6 +189,7 @@ class Shop(ExitStack):
         """Send SIGTERM to programs. They must exit before the shop has drained."""
         for name in names:
             self._exiting.append(self.programs[name])
+            record("terminated", name, self.directory, pid=self.programs[name].pid)
             self.programs[name].terminate()
 
     def stop(self, *names):
@@ -217,12 +222,20 @@ class Shop(ExitStack):
             self.cluster.check()
             for name, process in list(self.programs.items()):
                 if process.poll() is not None:
+                    self._record_exit(name, process)
                     _kill_group(self.programs.pop(name))
                     self.start(name)
             self.ledger.add(self._records.read())
             return condition()
 
         return wait_for(check, timeout_s, description, interval_s)
+
+    def _record_exit(self, name, process):
+        since_s, offset = self._starts[name]
+        lines = (self.directory / f"{name}.log").read_bytes()[offset:].splitlines()
+        error = b" ".join(line for line in lines if line.startswith(b"raftd: "))
+        details = {"pid": process.pid, "status": process.returncode, "since_s": since_s}
+        record("exited", name, self.directory, error=error.decode(errors="replace"), **details)
 
     def run_for(self, seconds):
         end_s = time.monotonic() + seconds

@@ -6,7 +6,7 @@ from raftd.client import RaftdError
 from raftd.work import Snooze
 from tests.shop.handlers import SNOOZE_S
 from tests.shop.records import running
-from tests.shop.tasks import INVOICE
+from tests.shop.tasks import create_invoice
 
 if django.VERSION >= (6,):
     from django.tasks import task
@@ -20,6 +20,6 @@ def work(step):
         with running(step):
             if step.endswith("/1"):
                 work.enqueue(step.replace("/1", "/2"))
-    except RaftdError:
+    except RaftdError:  # the rules judge the error, which has been recorded
         raise Snooze(SNOOZE_S) from None
-    return INVOICE
+    return create_invoice(step)

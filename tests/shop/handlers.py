@@ -24,11 +24,11 @@ def handler(function, name_step=lambda job: read_step(job.body)):
     @functools.wraps(function)
     def run(job):
         step = name_step(job)
-        job.on_lost(lambda: record("lost", step))
+        job.on_lost(lambda: record("lost", step, time_limit_s=job.time_limit))
         try:
             with running(step):
                 return function(job, step.partition("/")[0])
-        except RaftdError:
+        except RaftdError:  # the rules judge the error, which has been recorded
             raise Snooze(SNOOZE_S) from None
 
     return run
@@ -41,6 +41,7 @@ def _finish(job, result, successors):
     """
     record("done", read_step(job.body))
     job.delete(result, put=successors)
+    record("deleted", read_step(job.body))
 
 
 @handler
@@ -63,13 +64,19 @@ def _check_file(job, order):
 @handler
 def resize(job, order):
     _check_file(job, order)
-    step = f"{read_step(job.body)}-published"
-    _finish(job, "resized", [Successor("chores", step, parent=job.parent)])
+    step = read_step(job.body)
+    _finish(job, f"resized {step}", [Successor("chores", f"{step}-published", parent=job.parent)])
 
 
 @handler
 def publish_album(job, order):
-    return len(job.child_results())
+    return b", ".join(sorted(child.body for child in job.child_results()))
+
+
+@handler
+def chore(job, order):
+    _idle(job, order)
+    return job.body
 
 
 def _idle(job, order):
@@ -77,7 +84,6 @@ def _idle(job, order):
 
 
 archive = handler(_check_file)
-chore = handler(_idle)
 refund = handler(_idle, lambda job: read_step(job.body).replace("/pay", "/refund"))
 report = handler(_idle, lambda job: f"report-{job.id}/write")
 

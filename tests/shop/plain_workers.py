@@ -12,7 +12,9 @@ import socket
 import ssl
 import sys
 import threading
+import time
 from contextlib import closing, suppress
+from functools import partial
 from http.client import HTTPException, HTTPSConnection
 from itertools import cycle
 
@@ -25,15 +27,14 @@ RECONNECT_S = 0.3
 stopping = threading.Event()
 
 
-def run_job(step, delete):
-    """Run a step. `delete` returns whether the job was deleted."""
+def run_job(step, reserving_s, delete):
+    """Run a step whose job was requested at `reserving_s`. `delete` returns the event to record."""
     with running(step):
-        is_deleted = False
+        event = "unanswered"
     try:
-        is_deleted = delete()
+        event = delete()
     finally:
-        if not is_deleted:
-            record("lost", step)
+        record(event, step, reserving_s=reserving_s)
 
 
 def work_over_http(port, context):
@@ -43,20 +44,27 @@ def work_over_http(port, context):
         response = connection.getresponse()
         return response.status, response.read()
 
+    def delete(job):
+        status, _ = request("DELETE", f"/v1/jobs/{job['id']}?token={job['token']}")
+        return "deleted" if status == 204 else "unanswered" if status > 500 else "lost"
+
     with closing(HTTPSConnection(HOST, port, timeout=TIMEOUT_S, context=context)) as connection:
         while not stopping.is_set():
+            reserving_s = time.time()
             status, body = request("POST", "/v1/reserve", {"tubes": ["webhooks"], "timeout_s": 1})
             if status != 200:
                 return
             for job in json.loads(body)["jobs"]:
-                path = f"/v1/jobs/{job['id']}?token={job['token']}"
-                run_job(job["body"], lambda path=path: request("DELETE", path)[0] == 204)
+                run_job(job["body"], reserving_s, partial(delete, job))
 
 
 def work_over_beanstalkd(port, context):
     def ask(line):
         connection.sendall(line + b"\r\n")
         return replies.readline().split() or [b""]
+
+    def delete(id):
+        return {b"DELETED": "deleted", b"": "unanswered"}.get(ask(b"delete " + id)[0], "lost")
 
     with (
         socket.create_connection((HOST, port), TIMEOUT_S) as plain,
@@ -66,10 +74,11 @@ def work_over_beanstalkd(port, context):
         if ask(b"watch mail")[0] != b"WATCHING" or ask(b"ignore default")[0] != b"WATCHING":
             return
         while not stopping.is_set():
+            reserving_s = time.time()
             word, *numbers = ask(b"reserve-with-timeout 1")
             if word == b"RESERVED":
-                step, command = replies.readline().strip().decode(), b"delete " + numbers[0]
-                run_job(step, lambda command=command: ask(command) == [b"DELETED"])
+                step = replies.readline().strip().decode()
+                run_job(step, reserving_s, partial(delete, numbers[0]))
             elif word != b"TIMED_OUT":
                 return
 

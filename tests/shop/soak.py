@@ -16,6 +16,7 @@ from statistics import median
 
 from tests.shop import conditions
 from tests.shop.deployment import WORKERS
+from tests.shop.records import record
 from tests.shop.trends import Trends
 
 #: Idempotency keys are kept for an hour, so only the memory limit lets them reach a steady state.
@@ -29,11 +30,13 @@ FAULT_S = 5
 
 @contextmanager
 def _suspended(shop, nodes):
+    since_s = time.time()
     for node in nodes:
         shop.cluster.signal(node, signal.SIGSTOP)
     yield
     for node in nodes:
         shop.cluster.signal(node, signal.SIGCONT)
+    record("suspended", "nodes", shop.directory, since_s=since_s)
 
 
 #: The functions that return a fault as a context manager.
@@ -59,8 +62,9 @@ class Soak:
         self._shop = shop
         self._steps = round(minutes * 60 / STEP_S)
         self._random = random
-        self._residents = dict(shop.programs)
+        self._residents = list(shop.programs)
         self._started_s = 0.0
+        shop.ledger.allowed_errors.add("TubeFull")  # because of the limit in `SETTINGS`
 
     def run(self):
         self._started_s = time.time()
@@ -91,21 +95,6 @@ class Soak:
             if job.id in self._shop.destroyed_ids:
                 self._shop.queue.delete(job.id)
 
-    def _count_broken_chords(self):
-        """Return the number of chords that were sent in part. Each keeps a tube for a week."""
-        ledger = self._shop.ledger
-        return sum(
-            name.startswith("chord") and bool(ledger.steps[f"{name}/a"].done_s)
-            for name, order in ledger.orders.items()
-            if "not placed" in order
-        )
-
-    def find_problems(self):
-        for name, process in self._residents.items():
-            if self._shop.programs[name] is not process:
-                yield f"exit: {name} exited with status {process.returncode}"
-        yield from self.trends.find_growth()
-
     def _sample(self):
         shop, time_s = self._shop, time.time() - self._started_s
         nodes = {f"node {node}": local.process for node, local in shop.cluster.running.items()}
@@ -116,13 +105,11 @@ class Soak:
         for name, values in measured.items():
             for quantity, value in values.items():
                 self.trends.add(quantity, name, time_s, value)
-        broken_chords = self._count_broken_chords()
         for node in shop.cluster.nodes:
             used_bytes = shutil.disk_usage(shop.cluster.find_disk(node)).used
             self.trends.add("disk", f"node {node}", time_s, used_bytes / (1 << 20))
             if stats := shop.cluster.stats(node):
-                tubes = int(stats["current-tubes"]) - broken_chords
-                self.trends.add("tubes", f"node {node}", time_s, tubes)
+                self.trends.add("tubes", f"node {node}", time_s, int(stats["current-tubes"]))
 
     def _add_latencies(self):
         """Add the median times from the start of an order to its reply and to its first step."""

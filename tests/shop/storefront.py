@@ -13,7 +13,7 @@ import random
 import threading
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib import import_module
 from itertools import count, cycle
@@ -23,7 +23,8 @@ from typing import NamedTuple
 
 from raftd.client import Client, NotFound, RaftdError
 from tests.shop import tasks
-from tests.shop.records import record
+from tests.shop.records import find_cause, record, record_error
+from tests.shop.tasks import create_invoice, summarize
 
 #: Seconds that a waiter waits for one order before it turns to the next.
 WAIT_S = 0.2
@@ -38,13 +39,19 @@ GONE = "gone"
 
 
 class Order(NamedTuple):
-    """An acknowledged order. `wait` returns its outcome, or None if it has not ended."""
+    """An acknowledged order."""
 
+    #: The steps that must run.
     steps: list[str]
-    wait: Callable[[], str | None]
+    #: Returns the outcome and the result, or None if the order has not ended.
+    wait: Callable[[], tuple[str, object] | None]
+    #: The step whose outcome the waiter receives.
+    awaited: str
+    #: The result of that step, if it is done.
+    result: object = b""
     outcomes: tuple[str, ...] = ("done",)
-    #: Whether the steps must run one at a time, in this order.
-    is_ordered: bool = False
+    #: Lists of steps in which each must be done before the next starts.
+    sequences: Sequence[list[str]] = ()
     #: The steps that must not run.
     cancelled: tuple[str, ...] = ()
 
@@ -70,50 +77,63 @@ class NativeCounter:
     def _waiter(self, id):
         def wait():
             try:
-                return self._queue.wait(id, WAIT_S).outcome
+                ended = self._queue.wait(id, WAIT_S)
             except NotFound:
-                return GONE
+                return GONE, None
+            return GONE if ended.result_gone else ended.outcome, ended.body
 
         return wait
 
     def check_out(self, name, card="valid", **options):
         id = self._queue.put("payments", f"{name}/pay", headers={"card": card}, key=name, **options)
-        return Order(["pay", "mail", "webhooks"], self._waiter(id))
+        steps, receipt = ["pay", "mail", "webhooks"], f"receipt for {name}".encode()
+        sequences = [["pay", "mail"], ["pay", "webhooks"]]
+        return Order(steps, self._waiter(id), "pay", receipt, sequences=sequences)
 
     def decline(self, name):
+        """Put a payment that dies. A late waiter can find that its dead letter is done."""
         id = self._queue.put("payments", f"{name}/pay", headers={"card": "declined"})
-        return Order(
-            ["refund"], self._waiter(id), ("dead", "done")
-        )  # a late waiter finds that the dead letter is done
+        return Order(["refund"], self._waiter(id), "refund", outcomes=("dead", "done"))
 
     def remind(self, name):
-        return Order(["remind"], self._waiter(self._queue.put("chores", f"{name}/remind", delay=1)))
+        id = self._queue.put("chores", f"{name}/remind", delay=1)
+        return Order(["remind"], self._waiter(id), "remind", f"{name}/remind".encode())
 
     def cancel(self, name):
         id = self._queue.put("chores", f"{name}/remind", delay=20)
+        record("partly placed", name, steps=["remind"])
         self._queue.cancel(id)
-        return Order([], self._waiter(id), ("cancelled",), cancelled=("remind",))
+        return Order([], self._waiter(id), "remind", outcomes=("cancelled",), cancelled=("remind",))
 
     def index(self, name):
         for version in ("draft", "final"):
             put = self._queue.put_unique("chores", f"{name}/{version}", name, replace=True, delay=1)
-        return Order(["final"], self._waiter(put.id))
+            record("partly placed", name, steps=[version])
+        return Order(["final"], self._waiter(put.id), "final", f"{name}/final".encode())
 
     def book(self, name):
         steps = ["created", "paid", "shipped"]
-        ids = [self._queue.put("ledger", f"{name}/{step}", group=name) for step in steps]
-        return Order(steps, self._waiter(ids[-1]), is_ordered=True)
+        for step in steps:
+            id = self._queue.put("ledger", f"{name}/{step}", group=name)
+            record("partly placed", name, steps=[step])
+        return Order(steps, self._waiter(id), "shipped", sequences=[steps])
 
     def upload(self, name):
+        sides = ("front", "back")
         with self._queue.parent("albums", f"{name}/publish", timeout=10) as parent:
-            for step in ("front", "back"):
-                parent.put("images", **create_file(f"{name}/{step}"))
+            for side in sides:
+                parent.put("images", **create_file(f"{name}/{side}"))
+                record("partly placed", name, steps=[side, f"{side}-published"])
         steps = ["front", "back", "front-published", "back-published", "publish"]
-        return Order(steps, self._waiter(parent.id))
+        sequences = [[side, f"{side}-published", "publish"] for side in sides]
+        results = [f"resized {name}/{side}" for side in sides]
+        results += [f"{name}/{side}-published" for side in sides]
+        album = ", ".join(sorted(results)).encode()
+        return Order(steps, self._waiter(parent.id), "publish", album, sequences=sequences)
 
     def archive(self, name):
         id = self._queue.put("documents", **create_file(f"{name}/archive"))
-        return Order(["archive"], self._waiter(id))
+        return Order(["archive"], self._waiter(id), "archive")
 
 
 def create_file(step):
@@ -129,19 +149,35 @@ class CeleryCounter:
 
     @staticmethod
     def _waiter(result):
-        states = {"SUCCESS": "done", "EVICTED": GONE}
-        return lambda: states.get(result.state, result.state) if result.ready() else None
+        def wait():
+            if not result.ready():
+                return None
+            return {"SUCCESS": "done", "EVICTED": GONE}.get(
+                result.state, result.state
+            ), result.result
+
+        return wait
+
+    @staticmethod
+    def _predict(step, earlier_result=""):
+        return [create_invoice(step), summarize(earlier_result)]
 
     def chain(self, name):
         result = (self._step.s("", f"{name}/1") | self._step.s(f"{name}/2")).delay()
-        return Order(["1", "2"], self._waiter(result), is_ordered=True)
+        expected = self._predict(f"{name}/2", self._predict(f"{name}/1"))
+        return Order(["1", "2"], self._waiter(result), "2", expected, sequences=[["1", "2"]])
 
     def chord(self, name):
         from celery import chord
 
-        members = [self._step.s("", f"{name}/{step}") for step in ("a", "b")]
-        result = chord(members, self._step.s(f"{name}/sum")).delay()
-        return Order(["a", "b", "sum"], self._waiter(result))
+        steps = [f"{name}/a", f"{name}/b"]
+        record("partly placed", name, steps=["a"])  # the last member is sent after all others
+        result = chord(
+            [self._step.s("", step) for step in steps], self._step.s(f"{name}/sum")
+        ).delay()
+        expected = self._predict(f"{name}/sum", [self._predict(step) for step in steps])
+        sequences = [["a", "sum"], ["b", "sum"]]
+        return Order(["a", "b", "sum"], self._waiter(result), "sum", expected, sequences=sequences)
 
 
 class DramatiqCounter:
@@ -160,14 +196,14 @@ class DramatiqCounter:
         def wait():
             backend = self._broker.get_results_backend()
             try:
-                last.get_result(backend=backend, block=True, timeout=int(WAIT_S * 1000))
+                result = last.get_result(backend=backend, block=True, timeout=int(WAIT_S * 1000))
             except ResultTimeout:
                 return None
             except ResultFailure as error:
-                return repr(error)
-            return "done"
+                return repr(error), None
+            return "done", result
 
-        return Order(["1", "2"], wait, is_ordered=True)
+        return Order(["1", "2"], wait, "2", create_invoice(f"{name}/2"), sequences=[["1", "2"]])
 
 
 class TaskiqCounter:
@@ -187,9 +223,9 @@ class TaskiqCounter:
             if not self._run(task.is_ready()):
                 return None
             result = self._run(task.get_result())
-            return repr(result.error) if result.is_err else "done"
+            return repr(result.error) if result.is_err else "done", result.return_value
 
-        return Order(["1", "2"], wait)
+        return Order(["1", "2"], wait, "1", create_invoice(f"{name}/1"))
 
 
 class DjangoCounter:
@@ -208,9 +244,9 @@ class DjangoCounter:
             result.refresh()
             if not result.is_finished:
                 return None
-            return "failed" if result.status == "FAILED" else "done"
+            return ("failed", None) if result.status == "FAILED" else ("done", result.return_value)
 
-        return Order(["1", "2"], wait)
+        return Order(["1", "2"], wait, "1", create_invoice(f"{name}/1"))
 
 
 #: Django is last, because Celery reacts to its settings.
@@ -232,18 +268,13 @@ def place_orders(counter, kinds, placed):
         try:
             order = place(name)
         except Exception as error:  # each framework has errors of its own
-            record("not placed", name, error=repr(find_cause(error)))
+            record_error("not placed", name, error)
             time.sleep(FAILURE_PAUSE_S)
             continue
-        fields = order._asdict()
+        fields = order._asdict() | {"result": summarize(order.result)}
         placed.put((name, fields.pop("wait")))
         record("placed", name, **fields)
         time.sleep(float(pace) / len(kinds))
-
-
-def find_cause(error):
-    """Return the error that a framework has wrapped in its own."""
-    return error if error.__cause__ is None else find_cause(error.__cause__)
 
 
 def is_gone(error):
@@ -257,13 +288,14 @@ def wait_for_orders(placed):
         name, wait = placed.get()
         started_s = time.monotonic()
         try:
-            outcome = wait()
+            ending = wait()
         except Exception as error:
-            outcome = GONE if is_gone(error) else None
-            if outcome is None and not isinstance(find_cause(error), RaftdError):
+            ending = (GONE, None) if is_gone(error) else None
+            if ending is None and not isinstance(find_cause(error), RaftdError):
                 print(f"cannot wait for {name}: {error!r}", flush=True)
-        if outcome is not None:
-            record("told", name, outcome=outcome)
+        if ending is not None:
+            outcome, result = ending
+            record("told", name, outcome=outcome, result=summarize(result))
         else:
             placed.put((name, wait))
             time.sleep(max(0, started_s + WAIT_S / 4 - time.monotonic()))

@@ -7,18 +7,29 @@ from __future__ import annotations
 
 import os
 import time
+import zlib
 
 from tests.shop.records import running
 
 #: Seconds for which results are kept.
 RESULT_TTL_S = 120
-INVOICE = "x" * 1_000
+INVOICE_BYTES = 1_000
+
+
+def create_invoice(step):
+    """Return the result of a step, which differs from that of each other step."""
+    return f"invoice for {step} ".ljust(INVOICE_BYTES, "x")
+
+
+def summarize(value):
+    """Return a short text that identifies a result."""
+    return f"{value!r:.60} ({zlib.crc32(repr(value).encode()):08x})"
 
 
 def work(step):
     with running(step):
         time.sleep(0.005)
-    return INVOICE
+    return create_invoice(step)
 
 
 def create_celery(url):
@@ -29,7 +40,7 @@ def create_celery(url):
 
     @app.task(name="step", shared=False)
     def task(earlier_result, step):
-        return work(step)
+        return [work(step), summarize(earlier_result)]
 
     return app
 
@@ -60,7 +71,7 @@ def create_taskiq(url):
         with running(step):
             if step.endswith("/1"):
                 await task.kiq(step.replace("/1", "/2"))
-        return INVOICE
+        return create_invoice(step)
 
     return broker
 

@@ -4,18 +4,50 @@ from __future__ import annotations
 
 import pytest
 
-from tests.shop.records import FILE, RecordReader, record
+from raftd.client import MemoryFull, NotFound, OutcomeUnknown, StaleToken
+from raftd.work import Retry
+from tests.shop.records import FILE, RecordReader, record, running
 from tests.shop.rules import MAX_EQUAL_LINES_PER_S, Ledger, check_log
 from tests.shop.storefront import GONE
+from tests.shop.tasks import create_invoice, summarize
 
-PLACED = {"steps": ["a", "b"], "outcomes": ["done"], "is_ordered": True, "cancelled": ["c"]}
+
+def describe(event, kind):
+    return {"event": event, "error": kind.__name__, "kinds": [each.__name__ for each in kind.mro()]}
+
+
+PLACED = {
+    "steps": ["a", "b"],
+    "awaited": "b",
+    "result": "receipt",
+    "outcomes": ["done"],
+    "sequences": [["a", "b"]],
+    "cancelled": ["c"],
+}
+EXITED = {"event": "exited", "pid": 1, "status": 1, "since_s": 0, "error": ""}
 DETAILS = {
     "placing": {"counter": "native"},
     "placed": PLACED,
-    "refused": {"event": "not placed", "error": "TubeFull()"},
+    "placed-parent": PLACED | {"event": "placed", "sequences": [["a", "b"], ["x", "b"]]},
+    "accepted": {"event": "partly placed", "steps": ["a"]},
+    "refused": describe("not placed", MemoryFull),
+    "unknown": describe("not placed", OutcomeUnknown),
     "started": {"worker": "w"},
+    "failed": describe("failed", Retry),
+    "failed-full": describe("failed", MemoryFull),
+    "failed-missing": describe("failed", NotFound),
+    "failed-stale": describe("failed", StaleToken),
+    "failed-check": describe("failed", AssertionError),
+    "timed-out": {"event": "lost", "time_limit_s": 1},
+    "lost-since-100": {"event": "lost", "reserving_s": 100},
     "revoked": {"since_s": 0},
-    "told": {"outcome": "done"},
+    "suspended": {"since_s": 0},
+    "terminated": {"pid": 1},
+    "exited": EXITED,
+    "exited-again": EXITED | {"pid": 2},
+    "exited-refused": EXITED | {"error": "raftd: user worker lacks the right work"},
+    "told": {"outcome": "done", "result": "receipt"},
+    "told-other": {"event": "told", "outcome": "done", "result": "other receipt"},
     "told-dead": {"event": "told", "outcome": "dead"},
     "told-gone": {"event": "told", "outcome": GONE},
     "destroyed": {"event": "given up", "steps": ["b"], "outcomes": ["dead"]},
@@ -24,14 +56,19 @@ BEGIN = "placing o, placed o, started o/a"
 END = "done o/a, started o/b, done o/b"
 
 
-def judge(history, interval_s=1.0, allows_gone_results=False):
-    """Return the kinds of the problems in a history such as `placing o, placed o`."""
-    ledger = Ledger()
-    ledger.allows_gone_results = allows_gone_results
-    for number, text in enumerate(history.split(", ")):
+def judge(history, interval_s=0.5, **attributes):
+    """Return the kinds of the problems in a history such as `placing o, wait 10, placed o`."""
+    ledger, time_s = Ledger(), 0
+    vars(ledger).update(attributes)
+    for text in history.split(", "):
         event, subject = text.split()
-        fields = {"event": event, "subject": subject, "time_s": number * interval_s}
-        ledger.add([fields | DETAILS.get(event, {})])
+        if event == "wait":
+            time_s += float(subject)
+            continue
+        ledger.add(
+            [{"event": event, "subject": subject, "time_s": time_s} | DETAILS.get(event, {})]
+        )
+        time_s += interval_s
     return [problem.partition(":")[0] for problem in ledger.find_problems()]
 
 
@@ -42,7 +79,7 @@ def judge(history, interval_s=1.0, allows_gone_results=False):
         ("placing o, refused o", []),
         ("placing o", ["stalled"]),
         (f"{BEGIN}, {END}", ["stalled"]),
-        (f"{BEGIN}, done o/a, told o", ["stalled"]),
+        (f"{BEGIN}, done o/a, told o", ["stalled", "early outcome"]),
         (f"{BEGIN}, done o/a, destroyed o, told-dead o", []),
         (f"{BEGIN}, {END}, told-dead o", ["wrong outcome"]),
         (f"{BEGIN}, {END}, told-gone o", ["wrong outcome"]),
@@ -55,10 +92,123 @@ def judge(history, interval_s=1.0, allows_gone_results=False):
         (f"killed w, {BEGIN}, started o/a, {END}, told o", ["repeated"]),
         (f"{BEGIN}, done o/a, revoked w, started o/a, {END}, told o", []),
         (f"revoked w, {BEGIN}, started o/a, {END}, told o", ["repeated"]),
-        (f"{BEGIN}, started o/a, lost o/a, {END}, told o", []),
+        (f"{BEGIN}, wait 5, started o/a, lost o/a, {END}, told o", []),
     ],
 )
 def test_records_are_judged(history, problems):
+    assert judge(history) == problems
+
+
+@pytest.mark.parametrize(
+    ("events", "problems"),
+    [
+        ("done o/a, lost o/a", ["early loss"]),
+        ("done o/a, wait 5, lost o/a", []),
+        ("wait 100, lost-since-100 o/a", ["early loss"]),
+        ("wait 105, lost-since-100 o/a", []),
+        ("timed-out o/a", []),
+        ("lost o/a, revoked w", []),
+        ("suspended n, lost o/a", []),
+        ("done o/a, unanswered o/a", []),
+        ("wait 5, started o/a, lost o/a", ["repeated"]),
+    ],
+)
+def test_loss_needs_a_cause_and_explains_one_run(events, problems):
+    assert judge(f"{BEGIN}, {events}, started o/a, {END}, told o") == problems
+
+
+@pytest.mark.parametrize("cause", ["killed w", "revoked w"])
+def test_interruption_explains_no_run_after_the_delete(cause):
+    assert judge(f"started o/a, done o/a, {cause}, started o/a") == []
+    assert judge(f"started o/a, done o/a, deleted o/a, {cause}, started o/a") == ["repeated"]
+
+
+def test_late_kill_explains_only_the_run_of_an_unfinished_step():
+    assert judge("started o/a, wait 1000, killed w, started o/a") == []
+    assert judge("started o/a, done o/a, wait 1000, killed w, started o/a") == ["repeated"]
+
+
+@pytest.mark.parametrize(
+    ("events", "problems"),
+    [
+        ("done o/x, done o/a, started o/b", []),
+        ("done o/x, started o/b, done o/a", ["order"]),
+        ("done o/a, started o/b, done o/x", ["order"]),
+    ],
+)
+def test_parent_starts_after_each_child(events, problems):
+    assert judge(f"placing o, placed-parent o, {events}, done o/b, told o") == problems
+
+
+@pytest.mark.parametrize(
+    ("events", "problems"),
+    [
+        ("refused o, started o/a", ["rejected"]),
+        ("started o/a, refused o", ["rejected"]),
+        ("unknown o, started o/a", []),
+        ("accepted o, refused o, started o/a", []),
+        ("accepted o, refused o, started o/b", ["rejected"]),
+    ],
+)
+def test_rejected_put_does_not_run(events, problems):
+    assert judge(f"placing o, {events}") == problems
+
+
+@pytest.mark.parametrize(
+    ("events", "problems"),
+    [
+        (f"told o, {END}", ["early outcome"]),
+        ("done o/a, started o/b, told o, done o/b", ["early outcome"]),
+        (f"{END}, told-other o", ["wrong result"]),
+        (f"{END}, wait 120, told-gone o", []),
+    ],
+)
+def test_waiter_receives_the_result_after_the_step(events, problems):
+    assert judge(f"{BEGIN}, {events}") == problems
+
+
+def test_summaries_of_different_results_differ():
+    invoice = create_invoice("o/1")
+    results = invoice, invoice[:-1], invoice.encode(), [invoice], create_invoice("o/2")
+    assert len(set(map(summarize, results))) == len(results)
+
+
+@pytest.mark.parametrize(
+    ("events", "allowed", "problems"),
+    [
+        ("failed-full o/a", {"OverQuota"}, ["failure"]),
+        ("failed-full o/a", {"TubeFull"}, []),
+        ("failed-missing o/a", {"TubeFull"}, ["failure"]),
+        ("failed-check o/a", {"TubeFull"}, ["failure"]),
+        ("failed-stale o/a", set(), ["failure"]),
+        ("wait 5, failed-stale o/a", set(), []),
+    ],
+)
+def test_failure_needs_a_condition(events, allowed, problems):
+    history = f"{BEGIN}, {events}, started o/a, {END}, told o"
+    assert judge(history, allowed_errors=allowed) == problems
+
+
+def test_failure_is_recorded_with_the_error_that_a_framework_has_wrapped(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SHOP_WORKER", "w")
+    with pytest.raises(RuntimeError), running("o/a"):
+        raise RuntimeError from MemoryFull()
+    assert RecordReader(tmp_path).read()[-1]["kinds"][:3] == ["MemoryFull", "TubeFull", "Refused"]
+
+
+@pytest.mark.parametrize(
+    ("history", "problems"),
+    [
+        ("exited w", ["exit"]),
+        ("terminated w, exited w", []),
+        ("terminated w, exited w, exited-again w", ["exit"]),
+        ("exited w, revoked w", ["exit"]),
+        ("exited-refused w", ["exit"]),
+        ("exited-refused w, revoked w", []),
+    ],
+)
+def test_exit_needs_a_signal_or_a_reported_revocation(history, problems):
     assert judge(history) == problems
 
 
