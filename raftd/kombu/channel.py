@@ -234,7 +234,8 @@ class Channel(virtual.Channel):
     def basic_qos(
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
     ) -> None:
-        super().basic_qos(prefetch_size, prefetch_count, apply_global)
+        """Limit the unacknowledged messages. A count of 0 requests as many as possible."""
+        super().basic_qos(prefetch_size, prefetch_count or MAX_PREFETCH, apply_global)
         self._transport.wake()
 
     @property

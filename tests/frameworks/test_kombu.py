@@ -24,6 +24,7 @@ from raftd.client.brokers.pipeline import Pipeline, close_pipeline, open_pipelin
 from raftd.client.calls import tubes as tube_calls  # noqa: E402
 from raftd.kombu import from_tube, routes, to_tube  # noqa: E402
 from raftd.kombu.transport import _find_url  # noqa: E402
+from raftd.limits import MAX_CREDIT  # noqa: E402
 from raftd.testing.local_cluster import free_ports, wait_for  # noqa: E402
 from tests.client.harness import reject_operations  # noqa: E402
 
@@ -156,6 +157,16 @@ def test_prefetch_count_includes_the_messages_of_earlier_queues(connection, raft
         assert raftd.stats(second.name).ready == 1
         messages[1].ack()
         wait_for(lambda: count_messages() == 4)
+
+
+def test_prefetch_count_of_zero_requests_the_maximum(connection):
+    queue, client = kombu.Queue(f"q{uuid4()}"), connection.connect().raftd
+    with (
+        patch.object(client, "jobs", wraps=client.jobs) as subscribe,
+        connection.Consumer([queue], prefetch_count=0) as consumer,
+    ):
+        consumer.channel.deliver_next()
+    assert subscribe.call_args.kwargs["prefetch"] == MAX_CREDIT
 
 
 def test_unknown_order_strategy_is_rejected(node_url):
