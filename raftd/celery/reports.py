@@ -23,7 +23,7 @@ _CHAINED = "\nDuring handling of the above exception, another exception occurred
 
 def report_outcome(request: Any, job: Job) -> None:
     """Arrange for the outcome of a request that the worker has just received to be reported."""
-    request.raftd_reporter = _Reporter(request, job)
+    request.raftd_job = job
     # Unlike callbacks in the instance, a subclass creates no reference cycle.
     base: Any = type(request)
     request.__class__ = _add_reports(base)
@@ -41,78 +41,67 @@ def task_revoked(channel: Any, request: Any) -> None:
     channel.set_report((request.get("properties") or {}).get("delivery_tag"), report)
 
 
-class _Reporter:
-    """The reports for one request."""
+def _report_end(request: Any, outcome: Any, run_s: float | None = None, **failure: Any) -> None:
+    if request.raftd_has_ended:  # a time limit causes two callbacks
+        return
+    request.raftd_has_ended = True
+    started_s, retries = request.raftd_started_s, request.request_dict.get("retries")
+    if not run_s and started_s is not None:
+        run_s = monotonic() - started_s
+    report = describe_attempt(outcome, request.type, retries, run_s, **failure)
+    if request.task.acks_late or started_s is None:
+        request.message.channel.set_report(request.message.delivery_tag, report)
+    else:
+        send_report(request.raftd_job, report)
 
-    def __init__(self, request: Any, job: Job) -> None:
-        self._job = job
-        self._channel, self._tag = request.message.channel, request.message.delivery_tag
-        self._task, self._retries = request.type, request.request_dict.get("retries")
-        self._acks_late = request.task.acks_late
-        self._started_s: float | None = None
-        self._has_ended = False
 
-    def task_started(self, started_s: float) -> None:
-        self._started_s = started_s
-        if not self._acks_late:
-            self._channel.set_report(self._tag, STARTED)
-
-    def task_ended(self, outcome: Any, run_s: float | None = None, **failure: Any) -> None:
-        if self._has_ended:  # a time limit causes two callbacks
+def _report_failure(request: Any, info: Any) -> None:
+    error = info.exception
+    error = error.exc if isinstance(error, ExceptionWithTraceback) else error
+    outcome, traceback = "failed", str(info.traceback)
+    if isinstance(error, Ignore | Terminated):
+        _report_end(request, "done" if isinstance(error, Ignore) else "cancelled")
+        return
+    retry_id = getattr(info, "raftd_retry_id", 0)
+    if isinstance(error, Retry):
+        if error.exc is None:
+            _report_end(request, "retried", retry_id=retry_id)
             return
-        self._has_ended = True
-        if not run_s and self._started_s is not None:
-            run_s = monotonic() - self._started_s
-        report = describe_attempt(outcome, self._task, self._retries, run_s, **failure)
-        if self._acks_late or self._started_s is None:
-            self._channel.set_report(self._tag, report)
-        else:
-            send_report(self._job, report)
-
-    def task_failed(self, info: Any) -> None:
-        error = info.exception
-        error = error.exc if isinstance(error, ExceptionWithTraceback) else error
-        outcome, traceback = "failed", str(info.traceback)
-        if isinstance(error, Ignore | Terminated):
-            self.task_ended("done" if isinstance(error, Ignore) else "cancelled")
-            return
-        retry_id = getattr(info, "raftd_retry_id", 0)
-        if isinstance(error, Retry):
-            if error.exc is None:
-                self.task_ended("retried", retry_id=retry_id)
-                return
-            # Report the cause, as for the last attempt.
-            outcome, error = "retried", error.exc
-            traceback = traceback.rpartition(_CHAINED)[0] or traceback
-        self.task_ended(
-            outcome, error=get_pickled_exception(error), traceback=traceback, retry_id=retry_id
-        )
+        # Report the cause, as for the last attempt.
+        outcome, error = "retried", error.exc
+        traceback = traceback.rpartition(_CHAINED)[0] or traceback
+    _report_end(
+        request, outcome, error=get_pickled_exception(error), traceback=traceback, retry_id=retry_id
+    )
 
 
 @lru_cache(4_096)
 def _add_reports(base: Any) -> type:
-    """Return a subclass of a task's request class whose callbacks inform a `_Reporter`."""
+    """Return a subclass of a task's request class whose callbacks prepare the reports."""
 
     class Request(base):
-        __slots__ = ()
+        raftd_started_s: float | None = None
+        raftd_has_ended = False
 
         def on_accepted(self, pid: int, time_accepted: float) -> Any:
-            self.raftd_reporter.task_started(time_accepted)
+            self.raftd_started_s = time_accepted
+            if not self.task.acks_late:
+                self.message.channel.set_report(self.message.delivery_tag, STARTED)
             return super().on_accepted(pid, time_accepted)
 
         def on_success(self, result: tuple[int, Any, float | None], **options: Any) -> Any:
             has_failed, _, run_s = result
             if not has_failed:  # otherwise Celery calls `on_failure`
-                self.raftd_reporter.task_ended("done", run_s)
+                _report_end(self, "done", run_s)
             return super().on_success(result, **options)
 
         def on_failure(self, exc_info: Any, *arguments: Any, **options: Any) -> Any:
-            self.raftd_reporter.task_failed(exc_info)
+            _report_failure(self, exc_info)
             return super().on_failure(exc_info, *arguments, **options)
 
         def on_timeout(self, soft: bool, timeout: float) -> Any:
             if not soft:
-                self.raftd_reporter.task_ended("failed", error=TimeLimitExceeded(timeout))
+                _report_end(self, "failed", error=TimeLimitExceeded(timeout))
             return super().on_timeout(soft, timeout)
 
     return Request
