@@ -67,7 +67,11 @@ USED = [
         ),
     ),
     ("raftd.celery.backend", "celery.result:AsyncResult", ("_cache", "_maybe_set_cache")),
-    ("raftd.celery.read_ahead", "celery.result:AsyncResult", ("_cache",)),
+    (
+        "raftd.celery.read_ahead",
+        "celery.result:AsyncResult",
+        ("_cache", "_maybe_reraise_parent_error"),
+    ),
     ("raftd.celery.pools", "celery.concurrency.asynpool:AsynPool", ("_cache",)),
     ("raftd.celery.pools", "billiard.pool:ApplyResult", ("_write_to",)),
     ("raftd.celery.pools", "celery.concurrency.gevent:TaskPool", ("_pool",)),

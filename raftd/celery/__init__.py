@@ -15,7 +15,7 @@ Read the files in this order:
 6. `endings.py`: finds the results that never arrive if a job is dead, cancelled or expired.
 7. `scheduled.py`: lists the delayed tasks for `inspect scheduled`.
 8. `reports.py`: reports the outcome of each task to the cluster.
-9. `read_ahead.py`: reads the states of a group's members in batches.
+9. `read_ahead.py`: checks the earlier tasks of a workflow in batches, and tolerates outages.
 10. `mingle.py`: lets a starting worker ask the others for the revoked tasks.
 11. `expiry.py`: skips the prefetched tasks whose time to live has elapsed.
 """

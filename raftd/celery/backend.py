@@ -83,6 +83,7 @@ class RaftdBackend(KeyValueStoreBackend):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
+        read_ahead.extend_results(self.app.AsyncResult)
         read_ahead.extend_groups(self.app.GroupResult)
         transport_options = self.app.conf.get("result_backend_transport_options") or {}
         self._namespace = transport_options.get("namespace", DEFAULT_NAMESPACE)

@@ -88,6 +88,17 @@ def test_wait_for_a_chain_outlasts_an_outage(app, monkeypatch):
     assert reads[:2] == [result.parent.id] * 2
 
 
+def test_wait_for_a_chain_can_begin_during_an_outage(app, monkeypatch):
+    result = (app.signature("first") | app.signature("second")).delay()
+    app.backend.mark_as_done(result.id, 7)
+
+    def fail(task_id, cache=True):
+        raise Unreachable("no quorum")
+
+    monkeypatch.setattr(app.backend, "get_task_meta", fail)
+    assert result.get(timeout=WAIT_S) == 7
+
+
 def test_celery_follows_a_retry_and_a_replay(app, raftd, tube):
     id = app.send_task("task").id
     first = raftd.reserve(tube)
