@@ -34,7 +34,7 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 71 are used; the next is 72. `dump` yields a piece after the pieces it refers to, and
+    Tags up to 75 are used; the next is 76. `dump` yields a piece after the pieces it refers to, and
     `EndPiece` last.
     """
 
