@@ -24,7 +24,9 @@ _MIN_FACTOR, _MAX_FACTOR = 1_100, 100_000
 _MAX_RATE = 1_000_000 * THOUSANDTHS
 _MAX_BURST = 1_000_000
 
-_Seconds = Annotated[float, Meta(ge=0.001, le=_U32)]
+Seconds = Annotated[float, Meta(ge=0.001, le=_U32)]
+_Count = Annotated[int, Meta(ge=1, le=_U32)]
+_Total = Annotated[int, Meta(ge=1, le=_MAX_INTEGER)]
 _Delay = Annotated[float, Meta(ge=0, le=_U32)]
 
 
@@ -49,10 +51,7 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
     """A tube policy. Omitted limits do not apply."""
 
     max_attempts: (
-        Annotated[
-            int, Meta(ge=1, le=_U32, description="Failed attempts after which a job is dead.")
-        ]
-        | None
+        Annotated[_Count, Meta(description="Failed attempts after which a job is dead.")] | None
     ) = None
     backoff: (
         Backoff | Annotated[list[_Delay], Meta(min_length=1, max_length=_MAX_DELAYS)] | None
@@ -65,16 +64,13 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
         | None
     ) = None
     ttl_s: (
-        Annotated[_Seconds, Meta(description="Maximum time that a job can be ready or delayed.")]
+        Annotated[Seconds, Meta(description="Maximum time that a job can be ready or delayed.")]
         | None
     ) = None
     on_expire: OnExpire = "discard"
-    max_jobs: Annotated[int, Meta(ge=1, le=_MAX_INTEGER)] | None = None
+    max_jobs: _Total | None = None
     max_bytes: (
-        Annotated[
-            int, Meta(ge=1, le=_MAX_INTEGER, description="Maximum total size of the job bodies.")
-        ]
-        | None
+        Annotated[_Total, Meta(description="Maximum total size of the job bodies.")] | None
     ) = None
     overflow: Overflow = "reject"
     rate: (
@@ -97,14 +93,11 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
         ),
     ] = 1
     concurrency: (
-        Annotated[
-            int,
-            Meta(ge=1, le=_U32, description="Maximum number of jobs reserved at the same time."),
-        ]
+        Annotated[_Count, Meta(description="Maximum number of jobs reserved at the same time.")]
         | None
     ) = None
     retain_s: (
-        Annotated[_Seconds, Meta(description="How long the results of finished jobs are kept.")]
+        Annotated[Seconds, Meta(description="How long the results of finished jobs are kept.")]
         | None
     ) = None
     default_ttr_s: (
@@ -119,21 +112,16 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
     ) = None
     expires_s: (
         Annotated[
-            _Seconds, Meta(description="Time after which an unused tube is removed with its jobs.")
+            Seconds, Meta(description="Time after which an unused tube is removed with its jobs.")
         ]
         | None
     ) = None
     time_limit_s: (
-        Annotated[_Seconds, Meta(description="Time after which a running attempt fails.")] | None
+        Annotated[Seconds, Meta(description="Time after which a running attempt fails.")] | None
     ) = None
     group_concurrency: (
         Annotated[
-            int,
-            Meta(
-                ge=1,
-                le=_U32,
-                description="Maximum number of jobs of a group reserved at the same time.",
-            ),
+            _Count, Meta(description="Maximum number of jobs of a group reserved at the same time.")
         ]
         | None
     ) = None
@@ -145,7 +133,7 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
         Meta(description="With `ordered`, whether a dead or buried job stops its group."),
     ] = "continue"
     max_wait_s: (
-        Annotated[_Seconds, Meta(description="Time that a job may wait before it needs attention.")]
+        Annotated[Seconds, Meta(description="Time that a job may wait before it needs attention.")]
         | None
     ) = None
 

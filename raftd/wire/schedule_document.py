@@ -19,7 +19,7 @@ from raftd.limits import (
 )
 from raftd.schema.operations import NewJob, Plan
 from raftd.wire.client import ScheduleInfo
-from raftd.wire.policy_document import convert
+from raftd.wire.policy_document import Seconds, convert
 from raftd.wire.tube_names import TubeName
 
 _Time = TypeVar("_Time")
@@ -55,12 +55,8 @@ JobHeaders = Annotated[
     ),
 ]
 TimeLimit = Annotated[
-    float,
-    Meta(
-        ge=0.001,
-        le=_U32,
-        description="Time in seconds after which a running attempt fails. Overrides the policy.",
-    ),
+    Seconds,
+    Meta(description="Time in seconds after which a running attempt fails. Overrides the policy."),
 ]
 
 

@@ -28,6 +28,9 @@ from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse
 from raftd.web.v1 import types as s
 from raftd.wire.client import JobInfo
 
+#: The problems of every route whose operation needs a feature level.
+OPERATION_PROBLEMS = ("older-node", "outcome-unknown")
+
 
 class Page(s.Input):
     after: str = ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
@@ -25,7 +25,11 @@ from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
 
-_PROBLEMS = ("refused", "outcome-unknown")
+#: The options of a route that changes the members or the leader.
+_ADMIN: dict[str, Any] = {
+    "needs": RequiredPermission.OPERATE,
+    "problems": ("refused", "outcome-unknown"),
+}
 
 
 class Transfer(s.Input):
@@ -123,38 +127,24 @@ class ClusterApi(QueueApi):
         problem = "outcome-unknown" if result.outcome is AdminOutcome.UNKNOWN else "refused"
         raise Rejected(problem, result.text)
 
-    @route(
-        "POST",
-        "/v1/cluster/transfer",
-        RequiredPermission.OPERATE,
-        body=Transfer,
-        problems=_PROBLEMS,
-    )
+    @route("POST", "/v1/cluster/transfer", body=Transfer, **_ADMIN)
     async def _transfer(self, request: RoutedRequest) -> Cluster:
         """Transfer leadership to another node."""
         return await self._administer(request, TransferLeadership(request.body.node))
 
-    @route(
-        "POST",
-        "/v1/cluster/members",
-        RequiredPermission.OPERATE,
-        body=NewMember,
-        problems=_PROBLEMS,
-    )
+    @route("POST", "/v1/cluster/members", body=NewMember, **_ADMIN)
     async def _add(self, request: RoutedRequest) -> Cluster:
         """Add a member as a learner."""
         new = request.body
         address = MemberAddress(new.host, new.peer, new.client)
         return await self._administer(request, AddMember(new.node, address))
 
-    @route(
-        "POST", "/v1/cluster/members/{node}/promote", RequiredPermission.OPERATE, problems=_PROBLEMS
-    )
+    @route("POST", "/v1/cluster/members/{node}/promote", **_ADMIN)
     async def _promote(self, request: RoutedRequest) -> Cluster:
         """Promote a caught-up learner to voter."""
         return await self._administer(request, PromoteMember(request.parts["node"]))
 
-    @route("DELETE", "/v1/cluster/members/{node}", RequiredPermission.OPERATE, problems=_PROBLEMS)
+    @route("DELETE", "/v1/cluster/members/{node}", **_ADMIN)
     async def _remove(self, request: RoutedRequest) -> Cluster:
         """Remove a member permanently."""
         return await self._administer(request, RemoveMember(request.parts["node"]))

@@ -35,7 +35,7 @@ from raftd.web.http.exchange import Exchange, has_missed
 from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
-from raftd.web.v1.base import QueueApi
+from raftd.web.v1.base import OPERATION_PROBLEMS, QueueApi
 from raftd.wire.schedule_document import Base64
 from raftd.wire.tube_names import TubeName
 from raftd.wire.validation import MAX_TUBES_PER_REQUEST
@@ -47,7 +47,6 @@ _RESERVATION_PROBLEMS = ("no-such-job", "stale-token", "outcome-unknown")
 _PERFORM_PROBLEMS = (*_RESERVATION_PROBLEMS, "older-node")
 #: The options of a route to which a worker reports free text. A rejection would lose the report.
 _REPORT: dict[str, Any] = {"problems": _PERFORM_PROBLEMS, "repairs_text": True}
-_MANAGE_PROBLEMS = ("older-node", "outcome-unknown")
 _RESERVED_ID = {"id": "$response.body#/jobs/0/id"}
 _TOKEN = "$response.body#/jobs/0/token"
 _RESERVE_LINKS: dict[str, dict[str, Any]] = {
@@ -397,19 +396,19 @@ class JobApi(QueueApi):
         operation = operations.KickJobs([request.parts["id"]])
         await self._change_job(request, operation, "not-kickable", Right.MANAGE)
 
-    @route("POST", "/v1/jobs/{id}/cancel", problems=("no-such-job", *_MANAGE_PROBLEMS))
+    @route("POST", "/v1/jobs/{id}/cancel", problems=("no-such-job", *OPERATION_PROBLEMS))
     async def _cancel(self, request: RoutedRequest) -> None:
         """Cancel a job. A reserved job is marked, and removed when its reservation ends."""
         operation = operations.CancelJobs([request.parts["id"]])
         await self._change_job(request, operation, "no-such-job", Right.MANAGE)
 
-    @route("POST", "/v1/jobs/cancel", body=JobIds, problems=_MANAGE_PROBLEMS)
+    @route("POST", "/v1/jobs/cancel", body=JobIds, problems=OPERATION_PROBLEMS)
     async def _cancel_many(self, request: RoutedRequest) -> ChangedJobs:
         """Cancel several jobs."""
         ids = list(dict.fromkeys(request.body.ids))
         return _count_changes(ids, await self._perform(request, operations.CancelJobs(ids)))
 
-    @route("POST", "/v1/jobs/delete", body=JobIds, problems=_MANAGE_PROBLEMS)
+    @route("POST", "/v1/jobs/delete", body=JobIds, problems=OPERATION_PROBLEMS)
     async def _delete_many(self, request: RoutedRequest) -> ChangedJobs:
         """Delete several jobs. Reserved jobs are not changed."""
         ids = list(dict.fromkeys(request.body.ids))

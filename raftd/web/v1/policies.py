@@ -25,11 +25,10 @@ from raftd.server.auth.read_permissions import (
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
-from raftd.web.v1.base import Page, QueueApi, Version
+from raftd.web.v1.base import OPERATION_PROBLEMS, Page, QueueApi, Version
 from raftd.wire.policy_document import PolicyDocument, TubePolicy, to_document, to_policy
 from raftd.wire.tube_names import TubeName
 
-_POLICY_PROBLEMS = ("bad-policy", "policy-changed", "older-node", "outcome-unknown")
 #: The end of the year 9999.
 _MAX_TIME_MS = 253_402_300_799_000
 
@@ -158,7 +157,7 @@ class PolicyApi(QueueApi):
         "/v1/tubes/{tube}/policy",
         query=Version,
         body=PolicyDocument,
-        problems=_POLICY_PROBLEMS,
+        problems=("bad-policy", "policy-changed", *OPERATION_PROBLEMS),
     )
     async def _set_policy(self, request: RoutedRequest) -> TubePolicy:
         """Set or replace a tube's policy."""
@@ -173,7 +172,7 @@ class PolicyApi(QueueApi):
         "DELETE",
         "/v1/tubes/{tube}/policy",
         query=Version,
-        problems=("policy-changed", "older-node", "outcome-unknown"),
+        problems=("policy-changed", *OPERATION_PROBLEMS),
     )
     async def _unset_policy(self, request: RoutedRequest) -> None:
         """Remove a tube's policy."""
@@ -226,7 +225,7 @@ class PolicyApi(QueueApi):
         "/v1/tubes/{tube}/replay",
         body=Replay,
         body_is_optional=True,
-        problems=("older-node", "outcome-unknown"),
+        problems=OPERATION_PROBLEMS,
     )
     async def _replay(self, request: RoutedRequest) -> Replayed:
         """Move, kick or delete one batch of dead letters and buried jobs."""
@@ -241,12 +240,7 @@ class PolicyApi(QueueApi):
         reply = await self._perform(request, operation)
         return Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
 
-    @route(
-        "POST",
-        "/v1/tubes/{tube}/clear",
-        body=Clear,
-        problems=("older-node", "outcome-unknown"),
-    )
+    @route("POST", "/v1/tubes/{tube}/clear", body=Clear, problems=OPERATION_PROBLEMS)
     async def _clear(self, request: RoutedRequest) -> Replayed:
         """Delete one batch of a tube's jobs in a given state."""
         body: Clear = request.body

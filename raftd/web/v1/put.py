@@ -21,32 +21,22 @@ from raftd.schema.users import Right
 from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import RAW, BadRequest, RoutedRequest, convert, refuse, route
 from raftd.web.v1 import types as s
-from raftd.web.v1.base import QueueApi
+from raftd.web.v1.base import OPERATION_PROBLEMS, QueueApi
+from raftd.wire.policy_document import Seconds
 from raftd.wire.schedule_document import Base64, JobHeaders, JsonBody, TimeLimit, encode_body
 from raftd.wire.tube_names import TubeName
 from raftd.wire.validation import find_problem
 
 Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_LENGTH, pattern=r"^[!-~]+$(?!\n)")]
 _OpenTime = Annotated[
-    float,
+    Seconds,
     Meta(
-        ge=0.001,
-        le=s.MAX_U32,
         description="Makes the job a parent, which is removed unless it is closed within this many "
         "seconds.",
     ),
 ]
-_PUT_PROBLEMS = (
-    "bad-job",
-    "older-node",
-    "no-such-tube",
-    "no-waiting-parent",
-    "job-too-large",
-    "tube-full",
-    "key-reused",
-    "draining",
-    "outcome-unknown",
-)
+#: The problems of every route that creates jobs from a request.
+JOB_PROBLEMS = ("bad-job", "no-waiting-parent", "job-too-large", "tube-full", *OPERATION_PROBLEMS)
 _FINGERPRINT_BYTES = 16
 _FIRST_JOB_ID = {"id": "$response.body#/ids/0"}
 _PUT_LINKS: dict[str, dict[str, Any]] = {
@@ -73,12 +63,7 @@ class Unique(s.Input):
     ] = "deleted"
     for_s: (
         Annotated[
-            float,
-            Meta(
-                ge=0.001,
-                le=s.MAX_U32,
-                description="Maximum time in seconds that the key blocks other jobs.",
-            ),
+            Seconds, Meta(description="Maximum time in seconds that the key blocks other jobs.")
         ]
         | None
     ) = None
@@ -91,12 +76,8 @@ class Unique(s.Input):
     ] = False
     max_delay_s: (
         Annotated[
-            float,
-            Meta(
-                ge=0.001,
-                le=s.MAX_U32,
-                description="With `replace`, the maximum delay in seconds since the first put.",
-            ),
+            Seconds,
+            Meta(description="With `replace`, the maximum delay in seconds since the first put."),
         ]
         | None
     ) = None
@@ -177,7 +158,7 @@ class PutApi(QueueApi):
         query=_Targets,
         raw=_RawJob,
         key=Key,
-        problems=_PUT_PROBLEMS,
+        problems=("no-such-tube", "key-reused", "draining", *JOB_PROBLEMS),
         links=_PUT_LINKS,
     )
     async def _put(self, request: RoutedRequest) -> s.Stored | None:

@@ -20,10 +20,12 @@ from raftd.web.http.exchange import Exchange
 from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import RoutedRequest, route
 from raftd.web.v1 import types as s
-from raftd.web.v1.base import Page, QueueApi, Version
+from raftd.web.v1.base import OPERATION_PROBLEMS, Page, QueueApi, Version
 from raftd.wire.client import ScheduleInfo
 from raftd.wire.schedule_document import ScheduleDocument, ScheduleState, to_plan
 from raftd.wire.validation import find_problem
+
+_PROBLEMS = ("no-schedule", *OPERATION_PROBLEMS)
 
 
 class PauseSchedule(s.Input):
@@ -87,14 +89,7 @@ class ScheduleApi(QueueApi):
         "/v1/schedules/{name}",
         query=Version,
         body=ScheduleDocument,
-        problems=(
-            "bad-schedule",
-            "schedule-changed",
-            "job-too-large",
-            "no-schedule",
-            "older-node",
-            "outcome-unknown",
-        ),
+        problems=("bad-schedule", "schedule-changed", "job-too-large", *_PROBLEMS),
     )
     async def _set_schedule(self, request: RoutedRequest) -> ScheduleView:
         """Create or replace a schedule. Setting an unchanged schedule has no effect."""
@@ -120,7 +115,7 @@ class ScheduleApi(QueueApi):
         "DELETE",
         "/v1/schedules/{name}",
         query=Version,
-        problems=("schedule-changed", "older-node", "outcome-unknown"),
+        problems=("schedule-changed", *OPERATION_PROBLEMS),
     )
     async def _remove_schedule(self, request: RoutedRequest) -> None:
         """Remove a schedule. Existing jobs are not affected."""
@@ -132,7 +127,7 @@ class ScheduleApi(QueueApi):
         "/v1/schedules/{name}/pause",
         body=PauseSchedule,
         body_is_optional=True,
-        problems=("no-schedule", "older-node", "outcome-unknown"),
+        problems=_PROBLEMS,
     )
     async def _pause_schedule(self, request: RoutedRequest) -> ScheduleView:
         """Pause or resume a schedule."""
@@ -143,12 +138,7 @@ class ScheduleApi(QueueApi):
             raise Rejected("no-schedule")
         return _schedule_view(self._node.machine, schedule)
 
-    @route(
-        "POST",
-        "/v1/schedules/{name}/run",
-        status=201,
-        problems=("no-schedule", "tube-full", "older-node", "outcome-unknown"),
-    )
+    @route("POST", "/v1/schedules/{name}/run", status=201, problems=("tube-full", *_PROBLEMS))
     async def _run_schedule(self, request: RoutedRequest) -> s.Stored:
         """Put a schedule's job now."""
         reply = await self._submit(request, operations.RunSchedule(request.parts["name"]))

@@ -28,7 +28,7 @@ from raftd.web.http.exchange import Exchange
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse, route
 from raftd.web.v1 import types as s
-from raftd.web.v1.base import QueueApi, find_tube, get_queue
+from raftd.web.v1.base import OPERATION_PROBLEMS, QueueApi, find_tube, get_queue
 from raftd.web.v1.tube_listing import TubePage, TubeTable, parse_cursor
 
 _TUBE_LINKS: dict[str, dict[str, Any]] = {
@@ -189,7 +189,7 @@ class TubeApi(QueueApi):
         "/v1/tubes/{tube}/kick",
         body=Kick,
         body_is_optional=True,
-        problems=("no-such-tube", "older-node", "outcome-unknown"),
+        problems=("no-such-tube", *OPERATION_PROBLEMS),
     )
     async def _kick(self, request: RoutedRequest) -> Kicked:
         """Kick the jobs in `state`: by default the buried jobs, or else the delayed jobs."""

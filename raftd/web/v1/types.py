@@ -23,6 +23,7 @@ from raftd.schema.figures import Figures
 from raftd.schema.policy import DeadReason
 from raftd.server.native.reads import describe_job
 from raftd.wire.client import JobInfo, WaitReason
+from raftd.wire.policy_document import Seconds
 from raftd.wire.schedule_document import Base64, ScheduleName
 from raftd.wire.tube_names import TubeName
 
@@ -57,10 +58,8 @@ TimeToRun = Annotated[
     ),
 ]
 TimeToLive = Annotated[
-    float,
+    Seconds,
     Meta(
-        ge=0.001,
-        le=MAX_U32,
         description="Seconds after which the job expires. A shorter `ttl_s` in the tube policy "
         "takes precedence. All jobs in a request must have the same value.",
     ),

@@ -24,25 +24,16 @@ from raftd.server.native.workflows import find_child_results, find_groups
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
-from raftd.web.v1.base import QueueApi, find_tube
+from raftd.web.v1.base import OPERATION_PROBLEMS, QueueApi, find_tube
 from raftd.web.v1.jobs import Completion, encode_result
-from raftd.web.v1.put import JobFields, check_sizes, explain_no_room, to_put
+from raftd.web.v1.put import JOB_PROBLEMS, JobFields, check_sizes, explain_no_room, to_put
 from raftd.web.v1.results import Result
 from raftd.wire.client import BlockReason
 from raftd.wire.tube_names import TubeName
 from raftd.wire.validation import find_problem
 
 _PARENT_PROBLEMS = ("no-such-job", "not-a-parent")
-_FINISH_PROBLEMS = (
-    "no-such-job",
-    "stale-token",
-    "bad-job",
-    "no-waiting-parent",
-    "job-too-large",
-    "tube-full",
-    "older-node",
-    "outcome-unknown",
-)
+_FINISH_PROBLEMS = ("no-such-job", "stale-token", *JOB_PROBLEMS)
 
 
 class _GroupsQuery(s.Input):
@@ -153,9 +144,7 @@ class WorkflowApi(QueueApi):
             request, query, lambda machine: min(machine.workflows.group_count, MAX_COMPARED_GROUPS)
         )
 
-    @route(
-        "POST", "/v1/jobs/{id}/close", problems=(*_PARENT_PROBLEMS, "older-node", "outcome-unknown")
-    )
+    @route("POST", "/v1/jobs/{id}/close", problems=(*_PARENT_PROBLEMS, *OPERATION_PROBLEMS))
     async def _close(self, request: RoutedRequest) -> None:
         """Close a parent job, so that it becomes ready when its children have ended."""
         operation = operations.CloseParents([request.parts["id"]])
