@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from twisted.logger import Logger
 
@@ -19,26 +20,20 @@ def _format_ids(nodes: tuple[int, ...]) -> str:
     return ", ".join(map(str, nodes))
 
 
+@dataclass(eq=False)
 class EventReporter:
     """Writes events to the log, and passes them to listeners."""
 
     _log = Logger("raftd")
 
-    def __init__(
-        self,
-        node: int,
-        context: ServerContext,
-        on_members_changed: Callable[[Configuration], None],
-        on_removed: Callable[[], None],
-    ) -> None:
-        self.listeners: list[Listener] = []
-        self._node = node
-        self._context = context
-        self._on_members_changed = on_members_changed
-        self.was_removed = on_removed
+    node: int
+    context: ServerContext
+    on_members_changed: Callable[[Configuration], None]
+    was_removed: Callable[[], None]
+    listeners: list[Listener] = field(default_factory=list)
 
     def _report(self, event: str, text: str, is_warning: bool = False, **fields: object) -> None:
-        fields = {"node": self._node, **fields}
+        fields = {"node": self.node, **fields}
         log = self._log.warn if is_warning else self._log.info
         log("{text}", text=text, event=event, **fields)
         for listener in self.listeners:
@@ -46,10 +41,10 @@ class EventReporter:
 
     def role_changed(self, change: RoleChange) -> None:
         term, reason = change.term, change.reason
-        self._context.counters.elections += change.role is Role.CANDIDATE
-        self._context.counters.leader_changes += change.leader != 0
+        self.context.counters.elections += change.role is Role.CANDIDATE
+        self.context.counters.leader_changes += change.leader != 0
         if change.role is Role.LEADER:
-            text = f"this node ({self._node}) became leader in term {term}: {reason}"
+            text = f"this node ({self.node}) became leader in term {term}: {reason}"
         elif change.role is Role.CANDIDATE:
             text = f"election: this node is requesting votes in term {term}: {reason}"
         elif change.role is Role.PRE_CANDIDATE:
@@ -66,12 +61,10 @@ class EventReporter:
         self._report("note", note.text, note.is_warning, note=note.text)
 
     def members_changed(self, configuration: Configuration) -> None:
-        self._on_members_changed(configuration)
-        voters, outgoing, learners = (
-            configuration.voters,
-            configuration.outgoing,
-            configuration.learners,
-        )
+        self.on_members_changed(configuration)
+        voters = configuration.voters
+        outgoing = configuration.outgoing
+        learners = configuration.learners
         joint = f" (old voters: {_format_ids(outgoing)})" if outgoing else ""
         more = f", learners: {_format_ids(learners)}" if learners else ""
         text = f"members: voters {_format_ids(voters)}{joint}{more}"

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -121,23 +122,18 @@ def _decode(kind: type[_T], call: HttpRequest) -> _T:
         raise _Failed(400, f"body: {describe_error(error)}") from None
 
 
+@dataclass(eq=False)
 class Topics:
     """The topic endpoints. `leader_address` returns a node's HTTP address, or None if unknown."""
 
-    def __init__(
-        self,
-        node: Node,
-        clock: Clock,
-        context: ServerContext,
-        leader_only: bool,
-        leader_address: Callable[[int], str | None],
-    ) -> None:
-        self._node = node
-        self._context = context
-        self._pool = SessionPool(node, clock)
-        self._clock = clock
-        self._leader_only = leader_only
-        self._leader_address = leader_address
+    node: Node
+    clock: Clock
+    context: ServerContext
+    leader_only: bool
+    leader_address: Callable[[int], str | None]
+
+    def __post_init__(self) -> None:
+        self._pool = SessionPool(self.node, self.clock)
         self._routes = RouteTree(collect_routes(self))
 
     async def handles(self, call: HttpRequest) -> bool:
@@ -152,8 +148,8 @@ class Topics:
             call.reply_json(405, _FAILURE_BODY, {"Allow": ", ".join(found)})
         elif is_change and call.is_cross_site:
             call.reply_json(403, _FAILURE_BODY)
-        elif self._leader_only and not is_status and not self._node.raft.is_leader:
-            address = self._leader_address(self._node.raft.leader)
+        elif self.leader_only and not is_status and not self.node.raft.is_leader:
+            address = self.leader_address(self.node.raft.leader)
             call.reply_json(400, _FAILURE_BODY, {"X-Raft-Leader": address} if address else None)
         else:
             try:
@@ -165,9 +161,9 @@ class Topics:
     @route("GET", "/status", RequiredPermission.OVERVIEW)
     async def _show_status(self, call: HttpRequest) -> NodeStatus:
         """Show this node's role."""
-        if not can_read_everything(self._node, call.login):
+        if not can_read_everything(self.node, call.login):
             raise Rejected("not-authorized")
-        status: Any = self._node.status()
+        status: Any = self.node.status()
         role = status["role"].capitalize()
         return NodeStatus(role, status["term"], status["leader"], status["node"])
 
@@ -195,9 +191,9 @@ class Topics:
         """Put a message into a topic."""
         new_message = _decode(_AnyMessage, call)
         body = new_message.message.encode()
-        if len(body) > self._node.max_job_size:
+        if len(body) > self.node.max_job_size:
             raise _Failed(400, _TOO_LARGE)
-        if self._context.draining:
+        if self.context.draining:
             raise _Failed(503)
         jobs = [operations.NewJob(DEFAULT_PRIORITY, 0, DEFAULT_TTR_MS, body)]
         with self._begin(call, self._pool) as exchange:
@@ -221,7 +217,7 @@ class Topics:
             # If this node knows the topic, no query is necessary: a topic that was just deleted is
             # empty, which results in the same reply. In a cluster with users, the query always
             # runs, so that unauthorized users receive 403 whether or not the topic exists.
-            if self._node.has_users or name not in self._node.machine.declarations:
+            if self.node.has_users or name not in self.node.machine.declarations:
                 query = require_tube_right(
                     exchange.permissions, queries.is_topic(name), name, Right.WORK
                 )
@@ -230,7 +226,7 @@ class Topics:
             jobs = await exchange.reserve(operations.Reserve([name]))
             if not jobs:
                 raise _Failed(404)
-            machine = self._node.machine
+            machine = self.node.machine
             job = machine.jobs.get(jobs[0].id)
             if job is None:  # another client deleted it in the same log entry
                 raise _Failed(503)
@@ -250,7 +246,7 @@ class Topics:
             return _as_message(jobs[0].body)
 
     def _begin(self, call: HttpRequest, pool: SessionPool | None = None) -> _TopicExchange:
-        return _TopicExchange(self._node, self._clock, call, TOPIC_TIMEOUT_S, pool=pool)
+        return _TopicExchange(self.node, self.clock, call, TOPIC_TIMEOUT_S, pool=pool)
 
 
 def _count_scanned_topics(machine: StateMachine) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from twisted.internet import interfaces
@@ -16,6 +17,7 @@ from raftd.server.tls.transport import TlsFactory
 
 
 @implementer(interfaces.IStreamClientEndpoint)
+@dataclass(eq=False)
 class SecureEndpoint:
     """A TLS client endpoint. In `accept` mode, it switches between TLS and plain text after each
     failed handshake.
@@ -23,24 +25,17 @@ class SecureEndpoint:
     `successes` returns the number of successful connections to the node.
     """
 
-    def __init__(
-        self,
-        endpoint: Any,
-        context: Callable[[], Context],
-        mode: TlsMode,
-        successes: Callable[[], int],
-    ) -> None:
-        self._endpoint = endpoint
-        self._context = context
-        self._mode = mode
-        self._successes = successes
-        self._succeeded = 0
-        self._use_tls_next = True
+    endpoint: Any
+    context: Callable[[], Context]
+    mode: TlsMode
+    successes: Callable[[], int]
+    _succeeded: int = 0
+    _use_tls_next: bool = True
 
     def connect(self, protocol_factory: Any) -> Deferred[Any]:
-        has_worked = self._successes() > self._succeeded
-        self._succeeded = self._successes()
-        use_tls = self._mode is TlsMode.REQUIRED or has_worked or self._use_tls_next
+        has_worked = self.successes() > self._succeeded
+        self._succeeded = self.successes()
+        use_tls = self.mode is TlsMode.REQUIRED or has_worked or self._use_tls_next
         self._use_tls_next = not use_tls
         connected: Deferred[Any]
 
@@ -49,8 +44,8 @@ class SecureEndpoint:
             return failure
 
         if not use_tls:
-            connected = self._endpoint.connect(protocol_factory)
+            connected = self.endpoint.connect(protocol_factory)
         else:
-            connected = self._endpoint.connect(TlsFactory(self._context, protocol_factory))
+            connected = self.endpoint.connect(TlsFactory(self.context, protocol_factory))
             connected.addCallback(lambda transport: transport.wrappedProtocol)
         return connected.addErrback(unreachable)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from dataclasses import dataclass
 
 from twisted.internet.defer import CancelledError
 
@@ -29,42 +30,40 @@ _COOKIE_PATHS = ("v1", "summary", "events")
 _CHALLENGES = 'Bearer realm="raftd", Basic realm="raftd", charset="UTF-8"'
 
 
+@dataclass(eq=False)
 class RequestAuthenticator:
     """Authenticates each request before it is routed."""
 
-    def __init__(
-        self, node: Node, clock: Clock, authentication: Authentication, sessions: BrowserSessions
-    ) -> None:
-        self._node = node
-        self._sessions = sessions
-        self._clock = clock
-        self._authentication = authentication
+    node: Node
+    clock: Clock
+    authentication: Authentication
+    sessions: BrowserSessions
 
     async def authenticate(self, call: HttpRequest) -> None:
         """Set `call.login`. Raises Rejected if required credentials are missing or invalid."""
         authorization = call.header("Authorization")
         if call.has_unknown_host and call.parts not in _HEALTH_PATHS:
             raise Rejected("unknown-name")
-        if not self._node.has_users or call.parts in _PUBLIC_PATHS or is_page(call.parts):
+        if not self.node.has_users or call.parts in _PUBLIC_PATHS or is_page(call.parts):
             # Keep a token even if no users are known, because this node may be lagging.
             if authorization is not None and authorization[:7].lower() == "bearer ":
-                call.login = self._authentication.by_token("", authorization[7:].strip())
+                call.login = self.authentication.by_token("", authorization[7:].strip())
             return
         session = self._find_session(call) if authorization is None else None
         if session is not None:
             self._resume(call, session)
         elif authorization is None and _is_session_query(call):
             # The dashboard uses this request to find out whether the user must sign in.
-            call.login = self._authentication.by_certificate(call.transport)
+            call.login = self.authentication.by_certificate(call.transport)
         else:
             login = call.channel.known_logins.get(authorization or "")
-            if login is None or Permissions(self._node, login).user is None:
+            if login is None or Permissions(self.node, login).user is None:
                 login = await self._log_in(call, authorization)
             call.login = login
 
     def _find_session(self, call: HttpRequest) -> BrowserSession | None:
         return (
-            self._sessions.find(call.header("Cookie"), is_secure(call.transport))
+            self.sessions.find(call.header("Cookie"), is_secure(call.transport))
             if call.parts[0] in _COOKIE_PATHS
             else None
         )
@@ -75,8 +74,8 @@ class RequestAuthenticator:
             call.header(CSRF_HEADER)
         ):
             raise Rejected("cross-site")
-        if not session.is_valid(self._node) or not self._has_certificate(call, session):
-            self._sessions.end(session)
+        if not session.is_valid(self.node) or not self._has_certificate(call, session):
+            self.sessions.end(session)
             if not _is_session_query(call):
                 raise _require_login(
                     call, "The credentials have expired or were revoked. Sign in again."
@@ -96,7 +95,7 @@ class RequestAuthenticator:
         return (
             session in call.channel.known_logins
             or login.how not in ("certificate", "node")
-            or login == self._authentication.by_certificate(call.transport)
+            or login == self.authentication.by_certificate(call.transport)
         )
 
     async def _log_in(self, call: HttpRequest, authorization: str | None) -> Login:
@@ -104,10 +103,10 @@ class RequestAuthenticator:
         Return the login. Raises Rejected."""
         login = await self._find_login(call, authorization)
         is_valid = bool(login.proof) or login.how not in ("token", "password")
-        if is_valid and Permissions(self._node, login).user is None:
+        if is_valid and Permissions(self.node, login).user is None:
             is_valid = await self._confirm(call, login)
         delay_s = (
-            self._authentication.record_result(is_valid, call.channel.host, login)
+            self.authentication.record_result(is_valid, call.channel.host, login)
             if login.how in ("token", "password")
             else 0.0
         )
@@ -115,7 +114,7 @@ class RequestAuthenticator:
             call.log_refusal(
                 "failed-login", f"invalid {login.how} for {login.user or 'an unknown user'}"
             )
-            await wait_for(self._clock.callLater, delay_s)
+            await wait_for(self.clock.callLater, delay_s)
             raise Rejected("not-authenticated", headers=_make_challenge(call))
         if not call.is_open:  # a login on a closed connection would never be removed
             raise CancelledError
@@ -126,7 +125,7 @@ class RequestAuthenticator:
     async def _find_login(self, call: HttpRequest, authorization: str | None) -> Login:
         """Return an unverified login for the credentials. Raises Rejected."""
         if authorization is None:
-            login = self._authentication.by_certificate(call.transport)
+            login = self.authentication.by_certificate(call.transport)
             if login is None:
                 raise _require_login(call)
             return login
@@ -140,12 +139,12 @@ class RequestAuthenticator:
                     call, "Authorization: expected a Bearer token or Basic credentials"
                 )
         if not colon or password.startswith(TOKEN_PREFIX):
-            return self._authentication.by_token(user, password) or Login("token", user)
+            return self.authentication.by_token(user, password) or Login("token", user)
         if not is_secure(call.transport):
             raise _require_login(call, "Passwords are only accepted over TLS.")
         login = await wait_for(
-            self._authentication.by_password,
-            *(self._node.machine, user, password, call.channel.host, lambda: call.is_open),
+            self.authentication.by_password,
+            *(self.node.machine, user, password, call.channel.host, lambda: call.is_open),
         )
         if login is None:
             raise Rejected("too-many-passwords", headers=RETRY_SOON)
@@ -154,8 +153,8 @@ class RequestAuthenticator:
     async def _confirm(self, call: HttpRequest, login: Login) -> bool:
         """Return whether the login is valid. This is a linearizable read, because this node may be
         lagging."""
-        permissions = Permissions(self._node, login)
-        with Exchange(self._node, self._clock, call, no_effect_on_timeout=True) as exchange:
+        permissions = Permissions(self.node, login)
+        with Exchange(self.node, self.clock, call, no_effect_on_timeout=True) as exchange:
             return bool(await exchange.read(is_login_valid(lambda: permissions)))
 
 

@@ -7,6 +7,7 @@ immediately or later.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, cast
 from urllib.parse import unquote
@@ -554,32 +555,24 @@ class SiteConnection(http.HTTPChannel):
         self.site.limiter.release(self.host)
 
 
+@dataclass(eq=False)
 class Site(ServerFactory):
     """The HTTP listener. `handler` receives every request. `node` must be set before the reactor
     runs."""
 
     noisy = False
-    node: Node
 
-    def __init__(
-        self,
-        clock: Clock,
-        limiter: ConnectionLimiter,
-        context: ServerContext,
-        authentication: Authentication,
-        handler: Handler,
-        names: frozenset[str],
-    ) -> None:
-        """`names` are the cluster's host names, normalized by `origin.host_name`."""
-        self.clock = clock
-        self.context = context
-        self.limiter = limiter
-        self.authentication = authentication
-        self.handler = handler
-        self.names = names
-        self.channels: set[SiteConnection] = set()
-        #: The total size of incomplete request bodies.
-        self.buffered_body_bytes = 0
+    clock: Clock
+    limiter: ConnectionLimiter
+    context: ServerContext
+    authentication: Authentication
+    handler: Handler
+    #: The cluster's host names, normalized by `csrf.host_name`.
+    names: frozenset[str]
+    node: Node = field(init=False, repr=False)
+    channels: set[SiteConnection] = field(default_factory=set)
+    #: The total size of incomplete request bodies.
+    buffered_body_bytes: int = 0
 
     def stop(self) -> None:
         """Reply to all pending requests with a `stopping` error."""
