@@ -6,8 +6,8 @@ import os
 import platform
 import resource
 from collections.abc import Iterator
+from typing import Any
 
-import raftd
 from raftd.jobs.capacity import budgets, largest_holders
 from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
 from raftd.jobs.machine import StateMachine
@@ -86,31 +86,17 @@ def overview(node: Node, context: ServerContext) -> Status:
     """Return the node's Raft, storage and queue status, for operators."""
     machine, raft = node.machine, node.raft
     counts = machine.counts
-    snapshot = raft.snapshot
     pauses = context.pauses
     return Status(
+        **_describe_node(node, context),
         node=node.config.node,
-        role=str(node.status()["role"]),
-        term=raft.term,
-        leader=raft.leader,
-        commit_index=raft.log.commit_index,
-        applied_index=machine.applied_index,
         nodes=len(raft.membership.latest.voters),
         cluster_id=node.hello().cluster_id,
         cluster=node.config.cluster,
         pid=os.getpid(),
-        version=raftd.__version__,
         feature_level=machine.level,
-        last_index=raft.log.last_index,
-        match={peer: progress.match_index for peer, progress in sorted(raft.progress.items())},
-        log_bytes=node.log_bytes,
         log_first_index=raft.log.offset + 1,
-        snapshot_index=snapshot.index if snapshot is not None else 0,
-        snapshot_bytes=snapshot.size_bytes if snapshot is not None else 0,
-        free_bytes=node.free_bytes,
-        is_low_on_disk=raft.is_low_on_disk,
         space_is_scarce=node.overload.disk is not None,
-        is_draining=context.draining,
         gateways=[
             (row.node, row.incarnation, row.is_open, row.clients)
             for _, row in sorted(machine.gateways.items())
@@ -164,29 +150,36 @@ def _find_largest(machine: StateMachine) -> Iterator[Holder]:
 
 def own_status(node: Node, context: ServerContext, http: str) -> PeerStatusReply:
     """Return the status to send to other members. `http` is this node's HTTP address."""
-    raft, snapshot = node.raft, node.raft.snapshot
     gateway = node.machine.gateways.get(node.config.node)
     return PeerStatusReply(
-        role=str(node.status()["role"]),
-        term=raft.term,
-        leader=raft.leader,
-        last_index=raft.log.last_index,
-        commit_index=raft.log.commit_index,
-        applied_index=node.machine.applied_index,
-        match={peer: progress.match_index for peer, progress in sorted(raft.progress.items())},
-        log_bytes=node.log_bytes,
-        snapshot_index=snapshot.index if snapshot is not None else 0,
-        snapshot_bytes=snapshot.size_bytes if snapshot is not None else 0,
-        free_bytes=node.free_bytes,
-        is_low_on_disk=raft.is_low_on_disk,
-        is_draining=context.draining,
+        **_describe_node(node, context),
         clients=gateway.clients if gateway is not None else 0,
         uptime_s=context.uptime_s,
-        version=context.version,
         http=http,
         memory_bytes=node.memory_bytes,
         max_memory_bytes=node.config.max_memory_bytes,
     )
+
+
+def _describe_node(node: Node, context: ServerContext) -> dict[str, Any]:
+    """Return the fields that `Status` and `PeerStatusReply` share."""
+    raft, snapshot = node.raft, node.raft.snapshot
+    return {
+        "role": str(node.status()["role"]),
+        "term": raft.term,
+        "leader": raft.leader,
+        "last_index": raft.log.last_index,
+        "commit_index": raft.log.commit_index,
+        "applied_index": node.machine.applied_index,
+        "match": {peer: progress.match_index for peer, progress in sorted(raft.progress.items())},
+        "log_bytes": node.log_bytes,
+        "snapshot_index": snapshot.index if snapshot is not None else 0,
+        "snapshot_bytes": snapshot.size_bytes if snapshot is not None else 0,
+        "free_bytes": node.free_bytes,
+        "is_low_on_disk": raft.is_low_on_disk,
+        "is_draining": context.draining,
+        "version": context.version,
+    }
 
 
 def _quoted(value: str) -> str:

@@ -65,16 +65,18 @@ class HelloProtocol(ClientConnection):
 
     async def _greet(self, hello: w.ClientHello | w.SessionHello) -> None:
         """Log the client in and reply to its hello. Requests are not read until then."""
+        if isinstance(hello, w.ClientHello):
+            hello = w.SessionHello(hello.cluster, b"", level=0)
         try:
             self._check_hello(hello)
-            self._level = getattr(hello, "level", 0)
-            if isinstance(hello, w.SessionHello) and (hello.user_token or hello.password):
+            self._level = hello.level
+            if hello.user_token or hello.password:
                 self.session.login = await self._log_in(hello)
             elif self.session.login is not None and self.node.has_users:
                 await self._check_certificate(hello, self.session.login)
             if self.is_unauthenticated():
                 self._refuse(LOGIN_FAILED, AdminOutcome.NOT_AUTHORIZED, "not-authenticated")
-            elif isinstance(hello, w.SessionHello) and hello.session_token:
+            elif hello.session_token:
                 await self._attach(hello)
             elif self._acquire_connection():
                 config = self.node.config
@@ -87,12 +89,12 @@ class HelloProtocol(ClientConnection):
             self.session.login = None
             self._refuse(refused.result.text, refused.result.outcome)
 
-    def _check_hello(self, hello: w.ClientHello | w.SessionHello) -> None:
+    def _check_hello(self, hello: w.SessionHello) -> None:
         """Raise FrameError if the hello is invalid."""
         cluster = self.node.config.cluster
         if hello.cluster not in ("", cluster):
             raise FrameError(f"wrong cluster {hello.cluster!r}: this node belongs to {cluster!r}")
-        if not isinstance(hello, w.SessionHello) or not hello.session_token:
+        if not hello.session_token:
             return
         if len(hello.session_token) != SESSION_TOKEN_BYTES:
             raise FrameError(f"session token must be {SESSION_TOKEN_BYTES} bytes long")
@@ -141,16 +143,15 @@ class HelloProtocol(ClientConnection):
             raise CancelledError
         return result
 
-    async def _check_certificate(self, hello: w.ClientHello | w.SessionHello, login: Login) -> None:
+    async def _check_certificate(self, hello: w.SessionHello, login: Login) -> None:
         """Raise Refused if the certificate login is not valid. A joining node is not a member yet,
         but can connect without a session."""
         self.set_paused(True)
-        if isinstance(hello, w.SessionHello) and hello.user not in ("", login.user):
+        if hello.user not in ("", login.user):
             text = f"the certificate belongs to {login.user!r}, not to the user {hello.user!r}"
             raise AdminRefused(AdminOutcome.NOT_AUTHORIZED, text)
-        has_session = isinstance(hello, w.SessionHello) and bool(hello.session_token)
         if await self._wait_for(self.confirm, login) or (
-            self.permissions().joining and not has_session
+            self.permissions().joining and not hello.session_token
         ):
             return
         if login.how == "node":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any, cast, get_args
 
@@ -178,7 +177,7 @@ class ClientProtocol(HelloProtocol):
         id, node = request.id, self.node
         if node.has_users and not _is_allowed(self.permissions(), request):
             self.refused(type(request).__name__)
-            need = _NEEDS.get(REQUIRED_PERMISSIONS.get(type(request), _has_user))
+            need = REQUIRED_PERMISSIONS.get(type(request))
             refusal = _refusal(explain(self.permissions(), *([need] if need else [])))
             is_legacy = isinstance(request, LegacyRequest)
             self._reply_now(id, _to_legacy_reply(refusal) if is_legacy else refusal)
@@ -282,12 +281,9 @@ class ClientProtocol(HelloProtocol):
             request.awaited,
             request.timeout_ms,
             lambda: self.permissions().readable,
-            partial(self._send_answer, request.id),
+            partial(self._reply_now, request.id),
         )
         self.node.wake()
-
-    def _send_answer(self, id: int, reply: Any, index: int) -> None:
-        self.send(w.encode_response(w.Answer(id, index, reply)))
 
     def _handle_legacy(self, request: LegacyRequest) -> None:
         """Execute a feature level 1 request as a command in this connection's session."""
@@ -520,24 +516,9 @@ class ClientProtocol(HelloProtocol):
             self.abort()
 
 
-def _has_user(permissions: Permissions) -> bool:
-    return permissions.user is not None
-
-
-def _can_read_all(permissions: Permissions) -> bool:
-    return permissions.can_read_all
-
-
-def _is_operator(permissions: Permissions) -> bool:
-    return permissions.is_operator
-
-
-#: The grant that satisfies each check.
-_NEEDS: dict[object, Need] = {_can_read_all: READ_ALL, _is_operator: OPERATE}
-
-#: The permission check for each request type, in a cluster with users. Permissions for individual
-#: tubes and jobs are checked when the request is executed.
-REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
+#: The grant that each request type needs in a cluster with users, or None if a login is enough.
+#: Permissions for individual tubes and jobs are checked when the request is executed.
+REQUIRED_PERMISSIONS: dict[type, Need | None] = {
     **dict.fromkeys(
         (
             w.OperationRequest,
@@ -563,9 +544,9 @@ REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
             w.WhoAmIRequest,
             w.MembersRequest,
         ),
-        _has_user,
+        None,
     ),
-    **dict.fromkeys((w.StatusRequest, w.SnapshotsRequest), _can_read_all),
+    **dict.fromkeys((w.StatusRequest, w.SnapshotsRequest), READ_ALL),
     **dict.fromkeys(
         (
             w.UsersRequest,
@@ -577,7 +558,7 @@ REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
             w.ScrubRequest,
             *get_args(ClusterRequest),
         ),
-        _is_operator,
+        OPERATE,
     ),
 }
 
@@ -589,7 +570,10 @@ def _is_allowed(permissions: Permissions, request: _Request) -> bool:
         or (isinstance(request, w.AddMemberRequest) and request.node == joining)
     ):
         return True
-    return REQUIRED_PERMISSIONS.get(type(request), _has_user)(permissions)
+    need = REQUIRED_PERMISSIONS.get(type(request))
+    if need is None:
+        return permissions.user is not None
+    return permissions.can_read_all if need == READ_ALL else permissions.is_operator
 
 
 def _needed_level(message: _Message) -> int:

@@ -105,15 +105,6 @@ def _limit(limit: int, maximum: int) -> int:
     return min(max(1, limit), maximum)
 
 
-def _select_readable(
-    view: _View, tubes: Iterable[str], read: w.PoliciesRequest
-) -> tuple[list[str], bool]:
-    """Return the requested page of readable tubes, and whether there are more."""
-    readable = view.permissions.readable
-    names = (name for name in tubes if name in readable)
-    return select_page(names, read.after, _limit(read.limit, MAX_TUBES_LISTED))
-
-
 def _find_job(view: _View, read: w.JobRequest) -> w.JobFound:
     return _to_job_reply(view, view.machine.jobs.get(read.job))
 
@@ -309,14 +300,8 @@ def bound_selection(
         return selection
     from_ms = max(1, now_ms - newer_ms) if newer_ms else 0
     before_ms = min(now_ms - max(0, older_ms), machine.now_ms)
-    return Selection(
-        selection.tube,
-        selection.error,
-        selection.origin,
-        from_ms,
-        max(1, before_ms),
-        max(1, machine.last_id),
-    )
+    up_to = max(1, machine.last_id)
+    return replace(selection, from_ms=from_ms, before_ms=max(1, before_ms), up_to=up_to)
 
 
 def _find_schedules(view: _View, read: w.SchedulesRequest) -> w.SchedulesFound:
@@ -350,7 +335,8 @@ def _find_policies(view: _View, read: w.PoliciesRequest) -> w.PoliciesFound:
     if read.tube:
         names, more = [read.tube] if read.tube in known else [], False
     else:
-        names, more = _select_readable(view, known, read)
+        tubes = (name for name in known if name in readable)
+        names, more = select_page(tubes, read.after, _limit(read.limit, MAX_TUBES_LISTED))
     found = [
         (name, known[name].version, hide_unreadable_dead_letter(policy, readable))
         for name in names
