@@ -106,8 +106,6 @@ class WebApplication(service.MultiService):
 
     def _http_address(self, node: int) -> str | None:
         address = self._config.nodes.get(self._config.find_slot(node))
-        return (
-            format_address(address.host, address.http)
-            if address is not None and address.http is not None
-            else None
-        )
+        if address is None or address.http is None:
+            return None
+        return format_address(address.host, address.http)

@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from raftd.common.clock import Clock
 from raftd.node.monitoring.readiness import find_unready_reason
 from raftd.node.node import Node
-from raftd.server.auth.read_permissions import Permissions, can_read_everything
+from raftd.server.auth.read_permissions import Permissions
 from raftd.server.auth.refusals import READ_ALL, explain
 from raftd.server.context import ServerContext
 from raftd.server.runtime.slices import run_in_slices
@@ -61,16 +61,17 @@ class Operations:
         if not self._node.has_users:
             fields |= {"leader": self._node.raft.leader, "lag": self._node.catch_up.lag_entries}
         problems = self._context.find_peer_problems()
-        if problems and can_read_everything(self._node, call.login) and not call.has_unknown_host:
+        permissions = Permissions(self._node, call.login)
+        if problems and permissions.can_read_all and not call.has_unknown_host:
             fields["peer_problems"] = problems
         call.reply_json(503 if reason else 200, fields)
 
     def _serve_metrics(self, call: HttpRequest) -> None:
         """Reply with the metrics, which are cached briefly."""
-        if not can_read_everything(self._node, call.login):
-            call.problem("not-authorized", explain(Permissions(self._node, call.login), READ_ALL))
-            return
-        if self._clock.seconds() - self._cached_at_s < METRICS_CACHE_S:
+        permissions = Permissions(self._node, call.login)
+        if not permissions.can_read_all:
+            call.problem("not-authorized", explain(permissions, READ_ALL))
+        elif self._clock.seconds() - self._cached_at_s < METRICS_CACHE_S:
             call.reply(200, self._cached_metrics, CONTENT_TYPE)
         else:
             Deferred.fromCoroutine(respond(call, self._render_metrics))

@@ -26,7 +26,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
 from raftd.server.auth.read_permissions import (
-    can_read_everything,
+    Permissions,
     estimate_scan_steps,
     filter_unreadable,
     require_tube_right,
@@ -161,7 +161,7 @@ class Topics:
     @route("GET", "/status", RequiredPermission.OVERVIEW)
     async def _show_status(self, call: HttpRequest) -> NodeStatus:
         """Show this node's role."""
-        if not can_read_everything(self.node, call.login):
+        if not Permissions(self.node, call.login).can_read_all:
             raise Rejected("not-authorized")
         status: Any = self.node.status()
         role = status["role"].capitalize()

@@ -241,10 +241,8 @@ class TubeProgress:
     def _check_parents(self) -> Symptom | None:
         """Find a parent that cannot become ready without help."""
         for job in self._sample_delayed(WAITING_MS):
-            parent, age_s = (
-                self._machine.workflows.parents.get(job.id),
-                self._since_s(job.created_ms),
-            )
+            parent = self._machine.workflows.parents.get(job.id)
+            age_s = self._since_s(job.created_ms)
             if parent is None or age_s < self._max_wait_s or parent.pending > parent.buried:
                 continue
             if parent.buried or parent.is_open:

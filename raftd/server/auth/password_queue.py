@@ -115,11 +115,6 @@ class PasswordQueue:
         self._digests[key] = fast_hash, digest
         return digest
 
-    def _store_digest(self, attempt: _Attempt, digest: bytes) -> None:
-        self._digests[attempt.keys[1]] = self._fast_hash(attempt), digest
-        if len(self._digests) > MAX_LOGIN_RECORDS:
-            self._digests.popitem(last=False)
-
     def _has_room(self, source: str) -> bool:
         """Return whether an attempt from `source` can be queued. If necessary, reject the attempts
         from the address with the most failures."""
@@ -198,7 +193,9 @@ class PasswordQueue:
         if digest is None:
             self._report_login(attempt.done, None)
         else:
-            self._store_digest(attempt, digest)
+            self._digests[attempt.keys[1]] = self._fast_hash(attempt), digest
+            if len(self._digests) > MAX_LOGIN_RECORDS:
+                self._digests.popitem(last=False)
             self._report_login(attempt.done, Login("password", attempt.user, digest))
         self._hash_next()
 

@@ -108,11 +108,9 @@ class Permissions(NamedTuple):
         """The names of the tubes that the client can read. This is faster than `can_read` for many
         names."""
         access = self.node.machine.access
-        return (
-            access.tubes(self._valid_login, Right.READ, self.now_ms)
-            if access.is_enabled
-            else _EVERY_TUBE
-        )
+        if not access.is_enabled:
+            return _EVERY_TUBE
+        return access.tubes(self._valid_login, Right.READ, self.now_ms)
 
 
 def _parse_node_id(login: Login) -> int:
@@ -157,11 +155,6 @@ def hide_unreadable_origin(permissions: Permissions, replay: Replay) -> Replay:
         return replay
     # before_ms=1 matches no jobs
     return replace(replay, which=replace(which, before_ms=1))
-
-
-def can_read_everything(node: Node, login: Login | None) -> bool:
-    """Return whether the client can read every tube or operate the cluster."""
-    return Permissions(node, login).can_read_all
 
 
 def check_operator(get_permissions: PermissionsGetter, joining: int = 0) -> Query:

@@ -116,8 +116,6 @@ def max_bytes(operation: operations.Operation) -> int:
     if isinstance(operation, operations.DeleteAndPut):
         sizes = (max_bytes(put) + header_bytes(put.headers) for put in operation.puts)
         return len(operation.result) + sum(sizes)
-    return (
-        MAX_DELIVERED_BYTES
-        if isinstance(operation, operations.Reserve | operations.StopReserving)
-        else 0
-    )
+    if isinstance(operation, operations.Reserve | operations.StopReserving):
+        return MAX_DELIVERED_BYTES
+    return 0

@@ -89,10 +89,8 @@ class Links(service.MultiService):
                 await endpoint.connect(PeerFactory(peers, peer)).addErrback(lambda failure: None)
 
     def _check_own_address(self, configuration: Configuration) -> None:
-        known, own = (
-            configuration.addresses.get(self._node_id),
-            self._config.addresses[self._node_id],
-        )
+        known = configuration.addresses.get(self._node_id)
+        own = self._config.addresses[self._node_id]
         if known is not None and (known.host, known.peer) != (own.host, own.peer):
             self._log.warn(
                 "this node may be unreachable: its registered address is {known}, but it "

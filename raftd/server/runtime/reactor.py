@@ -144,8 +144,6 @@ def install() -> None:
 
 def find_call_soon(reactor: Clock) -> Callable[..., object]:
     """Return `reactor.call_soon`, or an equivalent function for other reactors."""
-    return (
-        reactor.call_soon
-        if isinstance(reactor, IterationReactor)
-        else partial(reactor.callLater, 0)
-    )
+    if isinstance(reactor, IterationReactor):
+        return reactor.call_soon
+    return partial(reactor.callLater, 0)

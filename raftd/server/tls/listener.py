@@ -20,7 +20,6 @@ from raftd.config import TlsMode
 from raftd.limits import HELLO_TIMEOUT_S
 from raftd.pki.certificate_loader import Context
 from raftd.server.client_limits import ConnectionLimiter
-from raftd.server.runtime.sockets import is_tls_handshake
 from raftd.server.tls.transport import TlsFactory, describe_tls_failure
 
 #: Maximum number of unfinished TLS handshakes per listener. If there are more, the oldest
@@ -28,6 +27,7 @@ from raftd.server.tls.transport import TlsFactory, describe_tls_failure
 #: can temporarily have twice as many, while connections are closing.
 MAX_HANDSHAKES = 256
 MAX_PEER_HANDSHAKES = 32
+_HANDSHAKE_START = b"\x16"
 
 
 @implementer(interfaces.IHandshakeListener)
@@ -194,7 +194,7 @@ class SecureListener(Factory):
 
     def factory_for(self, first: bytes, address: Any, connection: Any) -> Any:
         """Return the factory for a connection with this first byte, or None if it is refused."""
-        if is_tls_handshake(first):
+        if first == _HANDSHAKE_START:
             return self._tls
         if self._mode is TlsMode.ACCEPT:
             self.connection_finished(connection)

@@ -62,11 +62,9 @@ class RequestAuthenticator:
             call.login = login
 
     def _find_session(self, call: HttpRequest) -> BrowserSession | None:
-        return (
-            self.sessions.find(call.header("Cookie"), is_secure(call.transport))
-            if call.parts[0] in _COOKIE_PATHS
-            else None
-        )
+        if call.parts[0] not in _COOKIE_PATHS:
+            return None
+        return self.sessions.find(call.header("Cookie"), is_secure(call.transport))
 
     def _resume(self, call: HttpRequest, session: BrowserSession) -> None:
         """Authenticate a request with a session cookie. Raises Rejected."""

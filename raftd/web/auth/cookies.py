@@ -9,7 +9,6 @@ requests also require a CSRF token that only the dashboard page knows.
 from __future__ import annotations
 
 import hmac
-import re
 import secrets
 from collections import OrderedDict
 from hashlib import sha256
@@ -29,9 +28,6 @@ MAX_COOKIE_LENGTH = 8 << 10
 
 #: The header that carries the CSRF token. It is empty until the user signs in.
 CSRF_HEADER = "Raftd-Page"
-
-
-_VALUE = re.compile(r"[A-Za-z0-9_-]{43}")
 
 
 class BrowserSession:
@@ -112,7 +108,7 @@ class BrowserSessions:
         name = self._cookie_name(is_secure)
         for part in (cookies or "")[:MAX_COOKIE_LENGTH].split(";"):
             key, _, value = part.strip().partition("=")
-            session = self._sessions.get(value) if key == name and _VALUE.fullmatch(value) else None
+            session = self._sessions.get(value) if key == name else None
             if session is not None and not session.has_ended:
                 self._sessions.move_to_end(session.id)
                 return session

@@ -41,21 +41,16 @@ def is_cross_site(method: str, header: Callable[[str], str | None], names: Conta
     `names` are the cluster's host names as normalized by `host_name`. A different name may belong
     to an attacker and resolve to the address of this node (DNS rebinding).
     """
-    host, site, origin, referer = (
-        header("Host"),
-        header("Sec-Fetch-Site"),
-        header("Origin"),
-        header("Referer"),
-    )
+    host, site = header("Host"), header("Sec-Fetch-Site")
     if has_unknown_host(method, header, names):
         return True
     if site is not None and site not in _ALLOWED_FETCH_SITES:
         return True
-    if origin is not None:
+    if (origin := header("Origin")) is not None:
         return _host_of(origin) != host
     if site is not None:
         return False
-    if referer is not None:
+    if (referer := header("Referer")) is not None:
         return _host_of(referer) != host
     return _is_browser(method, header)
 

@@ -384,13 +384,11 @@ class Summary:
         machine, counts = self._node.machine, self._node.machine.counts
         results, overload = count_stored_results(machine), self._node.overload
         return SummaryTotals(
-            *(
-                counts.urgent,
-                counts.ready,
-                counts.reserved,
-                counts.delayed - results,
-                counts.buried,
-            ),
+            counts.urgent,
+            counts.ready,
+            counts.reserved,
+            counts.delayed - results,
+            counts.buried,
             machine.policies.dead,
             machine.total_jobs,
             len(machine.tubes),

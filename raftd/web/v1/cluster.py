@@ -73,13 +73,11 @@ def cluster_view(node: Node) -> Cluster:
     latest = cluster.configuration
     members = []
     for member, state in latest.states.items():
-        address = latest.addresses.get(member)
-        listeners = (
-            (address.host, address.peer, address.client or None)
-            if address is not None
-            else (None, None, None)
-        )
-        members.append(MemberView(member, state, *listeners))
+        if (address := latest.addresses.get(member)) is None:
+            view = MemberView(member, state, None, None, None)
+        else:
+            view = MemberView(member, state, address.host, address.peer, address.client or None)
+        members.append(view)
     role = str(node.status()["role"])
     return Cluster(
         cluster.cluster,

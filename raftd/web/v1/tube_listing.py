@@ -180,10 +180,8 @@ class TubeTable:
         self, machine: StateMachine, query: TubePage, readable: Container[str] | None
     ) -> Generator[None, None, Rows]:
         """Like `page`, but in slices and always in the cached order, which may omit new tubes."""
-        _, order = self._orders.get(query.sort) or (
-            0.0,
-            list(self._sorted_runs(machine, query.sort)),
-        )
+        cached = self._orders.get(query.sort)
+        order = cached[1] if cached else list(self._sorted_runs(machine, query.sort))
         position = parse_cursor(query)
         remaining: list[Iterable[_SortKey]] = [
             islice(run, bisect_right(run, position), None) for run in order
