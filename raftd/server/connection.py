@@ -49,8 +49,6 @@ MAX_PENDING_BYTES = 1 << 20
 
 
 class ConnectionState(Enum):
-    """The state of a connection."""
-
     OPEN = auto()  # requests are handled
     HALF_CLOSED = auto()  # the client has closed its side; received requests are handled
     QUIT = auto()  # the client has quit; only earlier requests are handled

@@ -93,8 +93,6 @@ def _estimate_tube_scan(machine: StateMachine) -> int:
 
 
 class LineProtocol(ClientConnection):
-    """A line protocol connection."""
-
     listener = "line"
 
     def __init__(

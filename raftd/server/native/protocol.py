@@ -98,8 +98,6 @@ _Message = w.ClientHello | w.SessionHello | _Request
 
 
 class ClientProtocol(HelloProtocol):
-    """A client protocol connection."""
-
     def __init__(
         self, node: Node, clock: Clock, limiter: ConnectionLimiter, context: ServerContext
     ) -> None:

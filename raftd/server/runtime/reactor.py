@@ -72,8 +72,6 @@ class Pauses:
 
 
 class IterationReactor(EPollReactor):
-    """A node's reactor."""
-
     _log = Logger("raftd")
 
     def __init__(self) -> None:

@@ -124,7 +124,6 @@ class Exchange:
 
     @property
     def number(self) -> int:
-        """The number of the session."""
         return self.session.number
 
     def cancel_on_logout(self) -> None:

@@ -180,8 +180,6 @@ class RoutedRequest(msgspec.Struct):
 
 
 class BadRequest(Rejected):
-    """An invalid request."""
-
     def __init__(self, detail: str, problem: str = "bad-request") -> None:
         super().__init__(problem, detail)
 

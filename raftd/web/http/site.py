@@ -94,7 +94,6 @@ class HttpRequest:
 
     @property
     def is_cross_site(self) -> bool:
-        """Whether this is a cross-site request."""
         return self._may_be_browser and is_cross_site(
             self.method, self.header, self.channel.site.names
         )
@@ -221,8 +220,6 @@ def _split_path(target: bytes) -> list[str]:
 
 
 class StreamedReply:
-    """A streamed reply."""
-
     def __init__(self, channel: SiteConnection, is_chunked: bool) -> None:
         self._channel = channel
         self._is_chunked = is_chunked

@@ -20,8 +20,6 @@ SNAPSHOT_TIMEOUT_S = 60.0
 
 
 class BackupApi(QueueApi):
-    """The backup endpoint."""
-
     @route(
         "GET",
         "/v1/backup",

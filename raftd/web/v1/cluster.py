@@ -92,8 +92,6 @@ def cluster_view(node: Node) -> Cluster:
 
 
 class ClusterApi(QueueApi):
-    """Cluster endpoints."""
-
     @route("GET", "/v1/cluster")
     async def _show(self, request: RoutedRequest) -> Cluster:
         """Show the members and the leader."""

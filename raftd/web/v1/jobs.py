@@ -191,7 +191,6 @@ class History(Struct):
 
 
 def _reservation_view(machine: StateMachine, job: Job, body: bytes) -> Reservation:
-    """Serialize a reserved job."""
     return Reservation(
         job.id,
         job.tube.name,
@@ -230,8 +229,6 @@ def _count_changes(ids: list[int], reply: object) -> ChangedJobs:
 
 
 class JobApi(QueueApi):
-    """Job endpoints."""
-
     @route("POST", "/v1/reserve", reply_type=Reservations, body=Reserve, links=_RESERVE_LINKS)
     async def _reserve(self, request: RoutedRequest) -> None:
         """Reserve jobs, optionally waiting until one is available."""

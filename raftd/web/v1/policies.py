@@ -122,8 +122,6 @@ def _policy_view(tube: Tube, readable: Container[str]) -> TubePolicy:
 
 
 class PolicyApi(QueueApi):
-    """Policy and replay endpoints."""
-
     @route("GET", "/v1/policies", query=Page)
     async def _list_policies(self, request: RoutedRequest) -> PolicyList:
         """List policies, sorted by tube."""

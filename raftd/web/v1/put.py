@@ -146,8 +146,6 @@ _RAW_HEADERS = [item.encode_name for item in msgspec.structs.fields(_RawJob)]
 
 
 class PutApi(QueueApi):
-    """The put endpoint."""
-
     @route(
         "POST",
         "/v1/tubes/{tube}/jobs",

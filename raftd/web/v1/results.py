@@ -51,8 +51,6 @@ class Result(Struct):
 
 
 class ResultApi(QueueApi):
-    """Outcome and result endpoints."""
-
     @route("GET", "/v1/jobs/{id}/outcome", query=_WaitQuery, problems=("no-such-job", "older-node"))
     async def _outcome(self, request: RoutedRequest) -> Outcome:
         """Show the outcome and result of a job, optionally waiting until it ends."""

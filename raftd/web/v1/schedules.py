@@ -51,8 +51,6 @@ def _schedule_view(
 
 
 class ScheduleApi(QueueApi):
-    """Schedule endpoints."""
-
     @route("GET", "/v1/schedules", query=Page)
     async def _list_schedules(self, request: RoutedRequest) -> ScheduleList:
         """List schedules, sorted by name, without bodies."""

@@ -166,8 +166,6 @@ def _describe_with_bodies(
 
 
 class SearchApi(QueueApi):
-    """Endpoints that list jobs."""
-
     @route(
         "GET",
         "/v1/tubes/{tube}/jobs",

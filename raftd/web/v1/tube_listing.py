@@ -213,7 +213,6 @@ class TubeTable:
         return TUBE_VALUES[sort](tube)
 
     def view(self, machine: StateMachine, tube: Tube, now_ms: int) -> s.TubeView:
-        """Serialize a tube."""
         oldest = find_oldest_ready(machine, tube)
         age_s = max(0, now_ms - oldest.created_ms) / 1000 if oldest is not None else None
         pause_left_ms = max(0, tube.pause_until_ms - now_ms)

@@ -98,8 +98,6 @@ class QueueStats(Struct):
 
 
 class TubeApi(QueueApi):
-    """Tube endpoints."""
-
     def __init__(self, node: Node, clock: Clock, context: ServerContext, table: TubeTable) -> None:
         super().__init__(node, clock, context)
         self._table = table

@@ -116,8 +116,6 @@ def _find_parent(machine: StateMachine, request: RoutedRequest) -> Parent:
 
 
 class WorkflowApi(QueueApi):
-    """Endpoints for groups, parents and atomic steps."""
-
     @route(
         "GET",
         "/v1/tubes/{tube}/groups",
