@@ -9,42 +9,8 @@ import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
 from raftd.schema.replies import AccessChanged, AccessRefused, OperationReply, TakenOver
-from raftd.wire.client.attention import AttentionFound, AttentionRequest
-from raftd.wire.client.backups import (
-    BackupJobRequest,
-    BackupReply,
-    BackupRequest,
-    Chunk,
-    ChunkRequest,
-)
+from raftd.wire.client import attention, backups, jobs, members, schedules, status, tubes, users
 from raftd.wire.client.base import BaseMessage, Done, Failed, is_authorization_failure
-from raftd.wire.client.jobs import (
-    ChildResults,
-    ChildResultsRequest,
-    Counted,
-    CountRequest,
-    FindRequest,
-    History,
-    HistoryRequest,
-    JobFound,
-    JobRequest,
-    JobsFound,
-    NextRequest,
-    ResultFound,
-    ResultRequest,
-    UniqueRequest,
-    Waited,
-    WaitRequest,
-)
-from raftd.wire.client.members import (
-    AddMemberRequest,
-    Members,
-    MembersRequest,
-    PromoteMemberRequest,
-    RemoveMemberRequest,
-    TransferRequest,
-)
-from raftd.wire.client.schedules import SchedulesFound, SchedulesRequest
 from raftd.wire.client.session import (
     AttachedHello,
     ClientHello,
@@ -52,36 +18,6 @@ from raftd.wire.client.session import (
     OperationRequest,
     PingRequest,
     SessionHello,
-)
-from raftd.wire.client.status import (
-    NoSpace,
-    ScrubRequest,
-    ScrubStatus,
-    SnapshotFailures,
-    SnapshotsRequest,
-    Status,
-    StatusRequest,
-)
-from raftd.wire.client.tubes import (
-    ErrorsFound,
-    ErrorsRequest,
-    FiguresFound,
-    FiguresRequest,
-    GroupsFound,
-    GroupsRequest,
-    PoliciesFound,
-    PoliciesRequest,
-    TubeRequest,
-    TubesFound,
-    TubesRequest,
-)
-from raftd.wire.client.users import (
-    AuditFound,
-    AuditRequest,
-    ChangeAccessRequest,
-    UsersFound,
-    UsersRequest,
-    WhoAmIRequest,
 )
 from raftd.wire.frames import decode_body, frame
 from raftd.wire.legacy import LegacyRequest
@@ -91,72 +27,72 @@ _MAGIC = b"raftd-client"
 VERSION = 1
 _Hello = TypeVar("_Hello", "NodeHello", "AttachedHello")
 Read = (
-    SchedulesRequest
-    | CountRequest
-    | ResultRequest
-    | JobRequest
-    | BackupJobRequest
-    | UniqueRequest
-    | GroupsRequest
-    | FiguresRequest
-    | ErrorsRequest
-    | ChildResultsRequest
-    | NextRequest
-    | TubesRequest
-    | TubeRequest
-    | HistoryRequest
-    | PoliciesRequest
-    | UsersRequest
-    | AuditRequest
-    | WhoAmIRequest
+    schedules.SchedulesRequest
+    | jobs.CountRequest
+    | jobs.ResultRequest
+    | jobs.JobRequest
+    | backups.BackupJobRequest
+    | jobs.UniqueRequest
+    | tubes.GroupsRequest
+    | tubes.FiguresRequest
+    | tubes.ErrorsRequest
+    | jobs.ChildResultsRequest
+    | jobs.NextRequest
+    | tubes.TubesRequest
+    | tubes.TubeRequest
+    | jobs.HistoryRequest
+    | tubes.PoliciesRequest
+    | users.UsersRequest
+    | users.AuditRequest
+    | users.WhoAmIRequest
 )
 Request = (
     OperationRequest
     | PingRequest
     | Read
-    | WaitRequest
-    | FindRequest
-    | StatusRequest
-    | SnapshotsRequest
-    | AttentionRequest
-    | TransferRequest
-    | MembersRequest
-    | AddMemberRequest
-    | PromoteMemberRequest
-    | RemoveMemberRequest
-    | BackupRequest
-    | ChunkRequest
-    | ScrubRequest
-    | ChangeAccessRequest
+    | jobs.WaitRequest
+    | jobs.FindRequest
+    | status.StatusRequest
+    | status.SnapshotsRequest
+    | attention.AttentionRequest
+    | members.TransferRequest
+    | members.MembersRequest
+    | members.AddMemberRequest
+    | members.PromoteMemberRequest
+    | members.RemoveMemberRequest
+    | backups.BackupRequest
+    | backups.ChunkRequest
+    | status.ScrubRequest
+    | users.ChangeAccessRequest
 )
 NodeReply = (
     AccessChanged
     | AccessRefused
-    | UsersFound
-    | AuditFound
-    | SchedulesFound
-    | Counted
-    | ResultFound
-    | PoliciesFound
-    | Status
-    | SnapshotFailures
-    | AttentionFound
-    | NoSpace
+    | users.UsersFound
+    | users.AuditFound
+    | schedules.SchedulesFound
+    | jobs.Counted
+    | jobs.ResultFound
+    | tubes.PoliciesFound
+    | status.Status
+    | status.SnapshotFailures
+    | attention.AttentionFound
+    | status.NoSpace
     | Failed
     | Done
-    | Members
-    | BackupReply
-    | Chunk
-    | ScrubStatus
-    | JobFound
-    | JobsFound
-    | Waited
-    | ChildResults
-    | GroupsFound
-    | FiguresFound
-    | ErrorsFound
-    | TubesFound
-    | History
+    | members.Members
+    | backups.BackupReply
+    | backups.Chunk
+    | status.ScrubStatus
+    | jobs.JobFound
+    | jobs.JobsFound
+    | jobs.Waited
+    | jobs.ChildResults
+    | tubes.GroupsFound
+    | tubes.FiguresFound
+    | tubes.ErrorsFound
+    | tubes.TubesFound
+    | jobs.History
 )
 
 
