@@ -105,9 +105,7 @@ def _check_put(put: operations.Put) -> str:
         return "unique: cannot be used for a parent or a child"
     if put.open_ms and (len(put.jobs) != 1 or put.copy_to):
         return "a parent must be a single job"
-    if put.is_buried and (
-        put.unique or put.parent or put.open_ms or any(job.delay_ms for job in put.jobs)
-    ):
+    if put.is_buried and (put.unique or put.parent or put.open_ms or _has_delay(put)):
         return "a buried job cannot have a delay, a unique key, a parent or children"
     if put.notices is not None and (len(put.jobs) != 1 or put.copy_to):
         return "notices: require a single job"
@@ -120,6 +118,10 @@ def _check_put(put: operations.Put) -> str:
     if len(put.copy_to) * operations.total_body_bytes(put.jobs) > MAX_COPIED_BYTES:
         return f"copy_to: the total size of the copies must be at most {MAX_COPIED_BYTES:,} bytes"
     return _check_count("jobs", len(put.jobs) * len(put.tubes), MAX_JOBS_PER_PUT)
+
+
+def _has_delay(put: operations.Put) -> bool:
+    return any(job.delay_ms for job in put.jobs)
 
 
 def _check_successors(name: str, puts: list[operations.Put]) -> str:
