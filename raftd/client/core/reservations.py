@@ -395,6 +395,31 @@ class ReservedJobs(Requests):
         self._job_finished(reservation)
         reservation.report_loss(self._link.received_s)
 
+    def _stop_notice_received(self, notice: r.StopNotice) -> None:
+        """Handle the notice that a reserved job was cancelled, or has exceeded its time limit.
+
+        A cancelled job stays reserved until the program finishes it. At its time limit, the
+        reservation has already ended. A notice can be lost with a connection, so the client touches
+        its jobs after it has reconnected (`core.py`).
+        """
+        reservation = self.reservations.get((notice.job, notice.token))
+        if reservation is None:
+            return
+        subscription = reservation.subscription
+        match notice.reason:
+            case "time_limit":
+                reservation.timed_out = True
+                self._reservation_lost(reservation)
+            case "cancelled" if subscription and subscription.withdraw(reservation):
+                self._discard(reservation)
+            case "cancelled":
+                reservation.report_cancel()
+
+    def _discard(self, reservation: Reservation) -> None:
+        """Release a prefetched job that was cancelled or has expired. The cluster then ends it."""
+        self._release([reservation.key])
+        self._reservation_lost(reservation)
+
     def _send_progress(self, now_s: float) -> None:
         for key, reservation in self.reservations.items():
             progress = reservation.progress

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from raftd.client.core.cancel_notices import CancelNotices
 from raftd.client.core.pending_requests import ignore
-from raftd.client.core.reservations import Reservation, Subscription
+from raftd.client.core.reservations import Reservation, ReservedJobs, Subscription
 from raftd.client.errors import OutcomeUnknown, Refused
 from raftd.client.retry import Retry
 from raftd.client.url import HostPort
@@ -34,7 +33,7 @@ def _needs_credit(subscription: Subscription) -> bool:
     return credit > 0 and subscription.prefetch - credit <= subscription.concurrency
 
 
-class Subscriptions(CancelNotices):
+class Subscriptions(ReservedJobs):
     """The part of a client that receives jobs without requesting each of them."""
 
     def __init__(
