@@ -19,14 +19,10 @@ from raftd.client import Job
 _KILLED = (False, None, None)
 
 
-def acknowledge_promptly(request: Any) -> None:
-    """Extend a request that the worker has just received."""
-    base: Any = type(request)
-    request.__class__ = _add_acknowledgements(base)
-
-
 @lru_cache(4_096)
-def _add_acknowledgements(base: Any) -> type:
+def add_acknowledgements(base: Any) -> type:
+    """Return a subclass of a task's request class that acknowledges at once."""
+
     class Request(base):
         """Celery's own acknowledgement follows later, and has no effect on the job."""
 

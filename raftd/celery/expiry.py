@@ -15,14 +15,10 @@ from celery.worker.state import task_ready
 from raftd.client import Job
 
 
-def skip_if_expired(request: Any, pool: Any) -> None:
-    """Check the time to live at the last moment at which `pool` can still skip the task."""
-    base: Any = type(request)
-    request.__class__ = _add_check(base, pool)
-
-
 @lru_cache(4_096)
-def _add_check(base: Any, pool: Any) -> type:
+def add_expiry_check(base: Any, pool: Any) -> type:
+    """Return a subclass that checks at the last moment at which `pool` can still skip the task."""
+
     class ProcessRequest(base):
         """Celery calls `revoked` when a process is free, and `on_accepted` after the start."""
 

@@ -21,14 +21,6 @@ from raftd.client.brokers.reports import STARTED, describe_attempt, send_report
 _CHAINED = "\nDuring handling of the above exception, another exception occurred:"
 
 
-def report_outcome(request: Any, job: Job) -> None:
-    """Arrange for the outcome of a request that the worker has just received to be reported."""
-    request.raftd_job = job
-    # Unlike callbacks in the instance, a subclass creates no reference cycle.
-    base: Any = type(request)
-    request.__class__ = _add_reports(base)
-
-
 def task_retried(einfo: Any, **options: Any) -> None:
     """Pass the job of a retry from the pool to the main process. This is a signal handler."""
     if (attempt := current_attempt.get()) is not None:
@@ -76,10 +68,11 @@ def _report_failure(request: Any, info: Any) -> None:
 
 
 @lru_cache(4_096)
-def _add_reports(base: Any) -> type:
+def add_reports(base: Any) -> type:
     """Return a subclass of a task's request class whose callbacks prepare the reports."""
 
     class Request(base):
+        raftd_job: Job
         raftd_started_s: float | None = None
         raftd_has_ended = False
 

@@ -19,10 +19,10 @@ from celery import signals, states
 from celery.exceptions import SoftTimeLimitExceeded, WorkerShutdown
 from kombu.exceptions import EncodeError
 
-from raftd.celery.acknowledgements import acknowledge_promptly
-from raftd.celery.expiry import skip_if_expired
+from raftd.celery.acknowledgements import add_acknowledgements
+from raftd.celery.expiry import add_expiry_check
 from raftd.celery.pools import correct_pool, find_size
-from raftd.celery.reports import report_outcome, task_retried, task_revoked
+from raftd.celery.reports import add_reports, task_retried, task_revoked
 from raftd.client import Client, RaftdError, StaleToken
 from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.follow_ups import (
@@ -138,11 +138,15 @@ def _task_received(sender: Any, request: Any, **options: Any) -> None:
     channel.set_concurrency(MAX_PREFETCH if has_rate_limits else find_size(sender.pool))
     job = _JobKey(*map(int, request.message.delivery_tag.split(".")))
     request.request_dict["properties"] = {**request.message.properties, "raftd_job": job}
+    # Unlike callbacks in the instance, subclasses create no reference cycle.
+    request_class: Any = type(request)
     if held := channel.find_job(request.message.delivery_tag):
-        report_outcome(request, held)
-    acknowledge_promptly(request)
+        request.raftd_job = held
+        request_class = add_reports(request_class)
+    request_class = add_acknowledgements(request_class)
     if held and held._reservation.job.ttl_left_ms is not None:
-        skip_if_expired(request, sender.pool)
+        request_class = add_expiry_check(request_class, sender.pool)
+    request.__class__ = request_class
     if held and not request.task.acks_late:
         _early_ack_warning.check(channel.connection.raftd, held.tube)
 

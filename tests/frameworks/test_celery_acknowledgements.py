@@ -12,13 +12,11 @@ def receive(trace):
     from celery.contrib.testing.mocks import TaskMessage
     from celery.worker.request import Request
 
-    from raftd.celery.acknowledgements import acknowledge_promptly
+    from raftd.celery.acknowledgements import add_acknowledgements
 
     app = celery.Celery(set_as_current=False)
     task = app.task(trace, acks_late=True, shared=False)
-    request = Request(TaskMessage(task.name), app=app, task=task)
-    acknowledge_promptly(request)
-    return request
+    return add_acknowledgements(Request)(TaskMessage(task.name), app=app, task=task)
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
