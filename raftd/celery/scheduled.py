@@ -62,7 +62,7 @@ def _find_delayed(client: Client, tubes: list[str]) -> Iterator[JobInfo]:
         if (first := client.peek_next(tube, "delayed")) is None:
             continue
         yield first
-        search = job_calls.check_search(tube, "delayed", body="", error="", headers=None, origin="")
+        search = job_calls.check_search(tube, "delayed")
         # A search scans all tubes, so leave the older jobs, which are mostly results, until last.
         after: int | None
         for after, end in (first.id, inf), (0, first.id):

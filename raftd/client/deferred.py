@@ -213,10 +213,7 @@ class TwistedJob(JobView):
         self, delay: Duration = 0, priority: int | None = None, *, wait: bool = True
     ) -> Deferred[None]:
         """Requeue the job after `delay` seconds, without counting a failed attempt."""
-        operation = o.Release(
-            self._jobs, milliseconds("delay", delay), arguments.priority(priority)
-        )
-        return self._apply(operation, wait)
+        return self._apply(job_calls.release(self._jobs, delay, priority), wait)
 
     def snooze(self, delay: Duration, *, wait: bool = True) -> Deferred[None]:
         """Postpone the job by `delay` seconds. This is equivalent to `release(delay)`."""
@@ -824,9 +821,7 @@ class TwistedClient(TwistedDriver):
         self, id: int, token: int, delay: Duration = 0, priority: int | None = None
     ) -> Deferred[None]:
         """Release the job that was reserved with this token. Raises LostReservation."""
-        operation = o.Release(
-            arguments.job(id, token), milliseconds("delay", delay), arguments.priority(priority)
-        )
+        operation = job_calls.release(arguments.job(id, token), delay, priority)
         return self._call(job_calls.change(operation))
 
     @arguments.accepts_job
@@ -889,13 +884,7 @@ class TwistedClient(TwistedDriver):
         self, id: int | None = None, *, tube: str = "", unique: Key | None = None
     ) -> Deferred[JobInfo | None]:
         """Return the job with this `id`, or with the key `unique` in `tube`, or None."""
-        if id is not None and unique is None and not tube:
-            call = job_calls.peek(id)
-        elif id is None and unique is not None and tube:
-            call = job_calls.peek_unique(tube, unique)
-        else:
-            raise Refused("peek requires either an id, or both tube and unique")
-        return self._call(call)
+        return self._call(job_calls.peek_by_id_or_key(id, tube, unique))
 
     @arguments.accepts_job
     def result(self, id: int) -> Deferred[JobResult | None]:
@@ -1044,11 +1033,7 @@ class TwistedClient(TwistedDriver):
         buried later. `origin` is the former name of `source_tube`."""
 
         async def run() -> tuple[int, Selection]:
-            selection = Selection(
-                arguments.text("tube", tube),
-                arguments.text("error", error),
-                arguments.text("source_tube", source_tube or origin),
-            )
+            selection = tube_calls.select_dead(tube, error, source_tube or origin)
             part = await self._call(tube_calls.count_dead(selection, older, newer, 0))
             count = part.found
             while part.after is not None:

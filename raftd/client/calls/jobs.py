@@ -137,6 +137,12 @@ def conclude(job: r.Job, error: BaseException) -> operations.Operation:
     return operations.Bury(jobs, None, message, traceback)
 
 
+def release(
+    jobs: list[operations.JobAndToken], delay: Duration, priority: int | None
+) -> operations.Release:
+    return operations.Release(jobs, milliseconds("delay", delay), arguments.priority(priority))
+
+
 def release_interrupted(job: r.Job) -> operations.Release:
     """Return the operation that releases a job whose processing was interrupted."""
     return operations.Release([(job.id, job.token)], choose_release_delay_ms(job))
@@ -174,6 +180,14 @@ def peek_unique(tube: str, key: Key) -> Call[JobInfo | None]:
     return read_unique(tube, key, _to_info)
 
 
+def peek_by_id_or_key(id: int | None, tube: str, key: Key | None) -> Call[JobInfo | None]:
+    if id is not None and key is None and not tube:
+        return peek(id)
+    if id is None and key is not None and tube:
+        return peek_unique(tube, key)
+    raise Refused("peek requires either an id, or both tube and unique")
+
+
 def read_unique(tube: str, key: Key, convert: Callable[[w.JobFound], T]) -> Call[T]:
     tube, key = arguments.tube(tube), arguments.key("unique", key)
     check(operations.Unique(key))
@@ -208,10 +222,10 @@ def wait(job: int, timeout: Duration | None) -> Call[JobResult]:
 def check_search(
     tube: str,
     state: SearchState,
-    body: str,
-    error: str,
-    headers: Mapping[str, str] | None,
-    origin: str,
+    body: str = "",
+    error: str = "",
+    headers: Mapping[str, str] | None = None,
+    origin: str = "",
     group: str = "",
     parent: int = 0,
     error_kind: str = "",

@@ -191,6 +191,11 @@ def _to_policies(reply: w.PoliciesFound) -> list[TubePolicy]:
 # -- incremental operations ---------------------------------------------------------------------
 
 
+def select_dead(tube: str, error: str, origin: str) -> operations.Selection:
+    tube, error, origin = text("tube", tube), text("error", error), text("source_tube", origin)
+    return operations.Selection(tube, error, origin)
+
+
 def count_dead(
     selection: operations.Selection, older: Duration, newer: Duration | None, after: int
 ) -> Call[CountStep]:

@@ -110,9 +110,7 @@ class DependentJobs:
 
     def _search(self, tube: str, parent: int) -> AsyncIterator[JobInfo]:
         """Return the pending children of `parent`, or the delayed jobs if it is 0."""
-        search = job_calls.check_search(
-            tube, "" if parent else "delayed", "", "", None, "", "", parent
-        )
+        search = job_calls.check_search(tube, "" if parent else "delayed", parent=parent)
         return self._read_pages(partial(job_calls.find, search, body_bytes=0), parent)
 
     async def _read_pages(
