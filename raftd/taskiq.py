@@ -26,7 +26,6 @@ from raftd.client.brokers.follow_ups import (
     is_temporary,
     mark_retry,
     persist_async,
-    publish_async,
     record_errors,
     report_unpublished,
     set_attempt,
@@ -289,7 +288,7 @@ def _find_job_options(labels: dict[str, Any]) -> dict[str, Any]:
         for name, value in labels.items()
         if name.startswith(_HEADER_PREFIX)
     }
-    return {"priority": None, "headers": headers, **options}
+    return {"priority": None, "ttr": TASK_TTR_S, "headers": headers, **options}
 
 
 class _Clients:
@@ -360,10 +359,9 @@ class RaftdBroker(AsyncBroker):
             results = AwaitedResults(
                 backend._url, backend._namespace, [f"result {message.task_id}"]
             )
+        put = partial(client.put, tube, message.message, key=str(uuid4()), **options)
         with mark_retry("_retries" in message.labels), request_notices(client, results):
-            id = await publish_async(
-                client, tube, message.message, ttr=TASK_TTR_S, key=str(uuid4()), **options
-            )
+            id = await persist_async(client, put)
         if (attempt := _find_attempt()) is not None and attempt.is_replaced_by(message):
             attempt.error = None  # the retry publishes all messages again
             attempt.retry_id = id

@@ -37,7 +37,6 @@ class CredentialFiles:
     ) -> None:
         """Load the files. Raises ValueError if a file cannot be read or its first line is empty."""
         self._token_file = token_file
-        self._user = user
         self._password_file = password_file
         self._credentials = Credentials(token, user)
         self._read()
@@ -45,14 +44,12 @@ class CredentialFiles:
         self._password_file = password_file and to_absolute(password_file)
 
     def _read(self) -> None:
-        token = (
-            _read_secret("token", self._token_file) if self._token_file else self._credentials.token
-        )
-        self._credentials = Credentials(
-            token,
-            self._user,
-            _read_secret("password", self._password_file) if self._password_file else "",
-        )
+        token, user, password = self._credentials
+        if self._token_file:
+            token = _read_secret("token", self._token_file)
+        if self._password_file:
+            password = _read_secret("password", self._password_file)
+        self._credentials = Credentials(token, user, password)
 
     def read(self) -> Credentials:
         """Reload and return the credentials. On error, return the previous values."""

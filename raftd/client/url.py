@@ -44,9 +44,10 @@ def parse_addresses(url: str | None) -> list[HostPort]:
     """
     url = url_or_default(url)
     shown = without_secrets(url)
+    hosts = url.partition("?")[0].removeprefix(SECURE_SCHEME).removeprefix(SCHEME)
     addresses: list[HostPort] = []
     port = DEFAULT_PORT
-    for part in reversed(_without_scheme(url).rstrip("/").split(",")):
+    for part in reversed(hosts.rstrip("/").split(",")):
         try:
             host, own_port = parse_address(part.strip())
         except ValueError as error:
@@ -54,7 +55,3 @@ def parse_addresses(url: str | None) -> list[HostPort]:
         port = own_port or port
         addresses.append((host, port))
     return addresses[::-1]
-
-
-def _without_scheme(url: str) -> str:
-    return url.partition("?")[0].removeprefix(SECURE_SCHEME).removeprefix(SCHEME)

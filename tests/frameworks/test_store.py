@@ -20,6 +20,10 @@ from raftd.testing.local_cluster import wait_for
 WAIT_S = 20  # less than the time after which a reader reads again
 
 
+def count_values(store):
+    return store.call_all(store.read_count())[0]
+
+
 @pytest.fixture
 def name():
     return str(uuid4())
@@ -40,7 +44,7 @@ def test_values_are_replaced_and_deleted(store, raftd, name, key):
     assert not store.add(key, b"2", None)
     assert store.get(key) == b"1"
     store.set(key, b"3", None)
-    assert (store.get(key), store.count()) == (b"3", 1)
+    assert (store.get(key), count_values(store)) == (b"3", 1)
     assert raftd.reserve(f"results;{name}", timeout=0) is None
     store.delete(key)
     store.delete(key)
@@ -74,7 +78,7 @@ def test_readers_are_woken_by_each_change(store):
         store.set(*change, None)
         assert next(changes) == change
     assert list(changes) == []
-    assert store.count() == 2
+    assert count_values(store) == 2
 
 
 def test_wait_ends_after_its_timeout(store, raftd):
@@ -104,9 +108,9 @@ def test_writer_removes_the_signal_and_the_link_of_released_clients(
     monkeypatch.setattr(raftd.core, "_level", level)
     store.set(key, b"started", None, is_final=False)
     assert raftd.peek(tube=f"results;{name}", unique=to_unique(key, "signal")) is None
-    assert store.count() == 2
+    assert count_values(store) == 2
     store.set(key, b"done", None)
-    assert store.count() == 1
+    assert count_values(store) == 1
 
 
 @pytest.mark.parametrize("value", [b"", b"done", bytes(100_000)], ids=["empty", "small", "large"])
@@ -115,10 +119,10 @@ def test_reader_waits_for_a_first_value(store, raftd, value):
         waited = pool.submit(store.wait, "a", WAIT_S)
         wait_for(lambda: raftd.core._job_waits.active, WAIT_S)
         store.add("b", b"other", None)
-        assert store.count() == 1
+        assert count_values(store) == 1
         store.add("a", value, None)
         assert waited.result() == value
-    assert store.count() == 2
+    assert count_values(store) == 2
 
 
 def test_reader_polls_if_the_cluster_cannot_wait_for_values(store, raftd, monkeypatch):

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any
@@ -35,7 +34,7 @@ from raftd.client.errors import (
 from raftd.client.retry import Retry
 
 if TYPE_CHECKING:
-    from raftd.client import AsyncClient, Client
+    from raftd.client import Client
 
 log = logging.getLogger("raftd.client")
 
@@ -186,8 +185,3 @@ def publish(client: Client, tube: str, body: bytes, **options: Any) -> int | Non
         return None
 
     return persist(client, put)
-
-
-async def publish_async(client: AsyncClient, tube: str, body: bytes, **options: Any) -> int:
-    """Put a message. See `publish`."""
-    return await persist_async(client, partial(client.put, tube, body, **options))

@@ -189,9 +189,6 @@ class ResultStore:
         """Return a new key for a put. The cluster evicts it last while this store has a value."""
         return f"{self._tube}/{uuid4().hex}"
 
-    def count(self) -> int:
-        return self._client._call(self.read_count())
-
     def values(self, count: int) -> list[bytes]:
         """Return the oldest `count` values of a store that has no links."""
         first = self._client.peek_next(self._tube, "delayed")
