@@ -25,7 +25,10 @@ class BoundedClient(Client):
         self.core = client.core
         self._client = client
         self._limit_s = timeout_s
-        self._lock, self._new_queue = client._lock, client._new_queue
+
+    def __getattr__(self, name: str) -> Any:
+        """Share the rest of the client's state."""
+        return getattr(self._client, name)
 
     def _queue_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         self._client._queue_call(self._bound(call), done)
