@@ -24,6 +24,29 @@ from raftd.jobs.tracking.job_details import NO_DETAILS
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import read_consistently, read_log
 
+_DESCRIPTIONS = {
+    JobEventKind.PUT: "put{by}: {size} bytes, priority {pri}, {ttr_s:g} s to run; {state}",
+    JobEventKind.RESTORED: "put back{by}: {size} bytes, priority {pri}, {ttr_s:g} s to run; "
+    "{state}",
+    JobEventKind.REPLACED: "replaced{by}: {size} bytes, priority {pri}; {state}",
+    JobEventKind.DELETED: "deleted{by}",
+    JobEventKind.RESERVED: "{state}",
+    JobEventKind.TOUCHED: "touched{by}: {state}",
+    JobEventKind.FAILED: "failed{by}; {state}",
+    JobEventKind.RELEASED: "released{by}, priority {pri}; {state}",
+    JobEventKind.BURIED: "buried{by}; {state}",
+    JobEventKind.KICKED: "kicked{by}; {state}",
+    JobEventKind.MOVED: "moved{by}; {state}",
+    JobEventKind.TIMED_OUT: "reservation expired; {state}",
+    JobEventKind.REQUEUED: "released because its client disconnected; {state}",
+    JobEventKind.DELAY_EXPIRED: "delay expired; {state}",
+    JobEventKind.DEAD: "declared dead; {state}",
+    JobEventKind.EXPIRED: "removed: its time to live expired",
+    JobEventKind.CANCELLED: "removed: it was cancelled",
+    JobEventKind.SUPERSEDED: "removed: its replacement runs instead",
+    JobEventKind.DROPPED: "removed: it was the oldest job of a full tube",
+}
+
 
 class _Recorder:
     """Records the events of the job `id` in `machine`."""
@@ -115,45 +138,13 @@ def _describe_state(job: Job) -> str:
 
 
 def _describe(kind: JobEventKind, job: Job, client: SessionKey | None) -> str:
-    by = f" by {_describe_client(client)}" if client is not None else ""
-    state = _describe_state(job)
-    match kind:
-        case JobEventKind.PUT | JobEventKind.RESTORED:
-            back = " back" if kind is JobEventKind.RESTORED else ""
-            attributes = (
-                f"{len(job.body)} bytes, priority {job.pri}, {job.ttr_ms / 1000:g} s to run"
-            )
-            return f"put{back}{by}: {attributes}; {state}"
-        case JobEventKind.REPLACED:
-            return f"replaced{by}: {len(job.body)} bytes, priority {job.pri}; {state}"
-        case JobEventKind.DELETED:
-            return f"deleted{by}"
-        case JobEventKind.RESERVED:
-            return state
-        case JobEventKind.TOUCHED:
-            return f"touched{by}: {state}"
-        case JobEventKind.FAILED:
-            return f"failed{by}; {state}"
-        case JobEventKind.RELEASED:
-            return f"released{by}, priority {job.pri}; {state}"
-        case JobEventKind.BURIED | JobEventKind.KICKED | JobEventKind.MOVED:
-            return f"{kind}{by}; {state}"
-        case JobEventKind.TIMED_OUT:
-            return f"reservation expired; {state}"
-        case JobEventKind.REQUEUED:
-            return f"released because its client disconnected; {state}"
-        case JobEventKind.DELAY_EXPIRED:
-            return f"delay expired; {state}"
-        case JobEventKind.DEAD:
-            return f"declared dead; {state}"
-        case JobEventKind.EXPIRED:
-            return "removed: its time to live expired"
-        case JobEventKind.CANCELLED:
-            return "removed: it was cancelled"
-        case JobEventKind.SUPERSEDED:
-            return "removed: its replacement runs instead"
-        case JobEventKind.DROPPED:
-            return "removed: it was the oldest job of a full tube"
+    return _DESCRIPTIONS[kind].format(
+        by=f" by {_describe_client(client)}" if client is not None else "",
+        state=_describe_state(job),
+        size=len(job.body),
+        pri=job.pri,
+        ttr_s=job.ttr_ms / 1000,
+    )
 
 
 def history(fs: FileSystem, directory: str, id: int) -> JobReport:

@@ -89,4 +89,4 @@ def log_dump(
         stream_rows(map(log_reader.as_fields, entries), form)
         return
     for entry in entries:
-        click.echo(log_reader.as_text(entry, selection))
+        click.echo(log_reader.as_text(entry))

@@ -47,6 +47,8 @@ _COMMAND_NAMES: dict[type, str] = {
 }
 #: Commands that wrap an operation.
 _Wrapper = c.SessionRequest | c.Replay | c.ChangeSchedule | c.Perform
+#: The current tube of each session, by node, incarnation and session number.
+_UsedTubes = dict[tuple[int, int, int], str]
 
 
 class Filter(NamedTuple):
@@ -58,22 +60,29 @@ class Filter(NamedTuple):
     job: int | None = None
     tube: str | None = None
 
-    def matches(self, entry: Entry, tubes: list[set[str]]) -> bool:
-        """Return whether the entry is selected. `tubes` contains the tubes of each command."""
+    def matches(self, entry: Entry, commands: list[c.Command]) -> bool:
+        """Return whether the entry is selected. `commands` are its selected commands."""
         if entry.index < self.first or (self.last is not None and entry.index > self.last):
             return False
         if self.kind is not None and self.kind != find_kind(entry):
             return False
-        if self.job is None and self.tube is None:
-            return True
-        return any(
-            self.matches_command(*pair) for pair in zip(decode_commands(entry), tubes, strict=True)
-        )
+        return bool(commands) or (self.job is None and self.tube is None)
 
-    def matches_command(self, command: c.Command, tubes: set[str]) -> bool:
-        if self.job is not None and self.job not in find_jobs(command):
-            return False
-        return self.tube is None or self.tube in tubes
+    def select_commands(self, entry: Entry, used_tubes: _UsedTubes) -> Iterator[c.Command]:
+        """Yield the selected commands of the entry, and record its `use` commands."""
+        payload = _decode_payload(entry)
+        if not isinstance(payload, c.Batch):
+            return
+        for command in payload.commands:
+            key = (payload.node, payload.incarnation, command.session)
+            if isinstance(command, c.Use):
+                used_tubes[key] = command.tube
+            if isinstance(command, c.Put | c.PutRun | c.Kick):
+                tubes = {getattr(command, "tube", "") or used_tubes.get(key, "default")}
+            else:
+                tubes = _find_tubes(command)
+            if self.job in (None, *find_jobs(command)) and self.tube in (None, *tubes):
+                yield command
 
 
 def find_jobs(command: c.Command) -> list[int]:
@@ -111,30 +120,6 @@ def _find_tubes(command: c.Command | operations.Operation) -> set[str]:
         case operations.SetPolicies(changes=changes) | c.SetPolicies(changes=changes):
             return {change.tube for change in changes}
     return {command.tube} if hasattr(command, "tube") else set()
-
-
-class _UsedTubes:
-    """Tracks each session's current tube by following the `use` commands in the log."""
-
-    def __init__(self) -> None:
-        self._used: dict[tuple[int, int, int], str] = {}
-
-    def find_tubes(self, entry: Entry) -> list[set[str]]:
-        """Return the tubes of each command in the entry."""
-        payload = _decode_payload(entry)
-        if not isinstance(payload, c.Batch):
-            return []
-        tubes: list[set[str]] = []
-        for command in payload.commands:
-            key = (payload.node, payload.incarnation, command.session)
-            if isinstance(command, c.Use):
-                self._used[key] = command.tube
-            if isinstance(command, c.Put | c.PutRun | c.Kick):
-                tube = getattr(command, "tube", "") or self._used.get(key, "default")
-                tubes.append({tube})
-            else:
-                tubes.append(_find_tubes(command))
-        return tubes
 
 
 _PAYLOADS: dict[type, str] = {
@@ -227,12 +212,12 @@ def describe(command: c.Command) -> str:
 
 
 class DumpedEntry(NamedTuple):
-    """An entry of a segment. `tubes` contains the tubes of each command in the entry."""
+    """An entry of a segment, with its selected commands."""
 
     segment: str
     entry: Entry
     is_replaced: bool
-    tubes: list[set[str]]
+    commands: list[c.Command]
 
 
 def dump(fs: FileSystem, directory: str, selection: Filter) -> Iterator[DumpedEntry]:
@@ -247,7 +232,7 @@ def dump(fs: FileSystem, directory: str, selection: Filter) -> Iterator[DumpedEn
     # For each run, the lowest index in all later runs. The last element belongs to the first run.
     firsts = [run.first for segment in segments for run in segment.runs]
     replaced_from = list(accumulate(firsts[:0:-1], min, initial=inf))
-    used_tubes = _UsedTubes()
+    used_tubes: _UsedTubes = {}
     for segment in segments:
         if not segment.is_intact:
             damage = damage or f"{directory}/log/{segment.name}: {segment.problem}"
@@ -255,14 +240,14 @@ def dump(fs: FileSystem, directory: str, selection: Filter) -> Iterator[DumpedEn
         for run in segment.runs:
             first_replaced = replaced_from.pop()
             for entry in islice(entries, run.last - run.first + 1):
-                tubes = used_tubes.find_tubes(entry)
-                if selection.matches(entry, tubes):
-                    yield DumpedEntry(segment.name, entry, entry.index >= first_replaced, tubes)
+                commands = list(selection.select_commands(entry, used_tubes))
+                if selection.matches(entry, commands):
+                    yield DumpedEntry(segment.name, entry, entry.index >= first_replaced, commands)
     if damage:
         raise CorruptionError(damage)
 
 
-def as_text(dumped: DumpedEntry, selection: Filter) -> str:
+def as_text(dumped: DumpedEntry) -> str:
     """Return an entry as text, followed by a line for each selected command."""
     entry = dumped.entry
     header = (
@@ -270,14 +255,8 @@ def as_text(dumped: DumpedEntry, selection: Filter) -> str:
     )
     if dumped.is_replaced:
         header += " (replaced later)"
-    commands = [
-        describe(command)
-        for command, tubes in zip(decode_commands(entry), dumped.tubes, strict=True)
-        if selection.matches_command(command, tubes)
-    ]
-    return "\n".join(
-        [f"{header}{_describe_contents(entry)}", *(f"{'':>11}{line}" for line in commands)]
-    )
+    commands = (f"{'':>11}{describe(command)}" for command in dumped.commands)
+    return "\n".join([f"{header}{_describe_contents(entry)}", *commands])
 
 
 def _describe_contents(entry: Entry) -> str:

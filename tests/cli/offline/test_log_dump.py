@@ -95,11 +95,14 @@ def request(what: Operation, id: int = 3) -> c.SessionRequest:
 def test_log_dump_selects_commands_by_job_and_tube(command, jobs, tubes):
     data = c.encode_payload(c.Batch(1, 1, 1, [command]))
     entry = Entry(1, 1, 1, EntryKind.BATCH, data)
-    found = log_dump._UsedTubes().find_tubes(entry)
-    assert found == [tubes]
-    assert [id for id in range(10) if log_dump.Filter(job=id).matches(entry, found)] == jobs
-    names = ["default", "mail", "news", "dead"]
-    assert {name for name in names if log_dump.Filter(tube=name).matches(entry, found)} == tubes
+
+    def matches(**conditions):
+        selection = log_dump.Filter(**conditions)
+        return selection.matches(entry, list(selection.select_commands(entry, {})))
+
+    assert [id for id in range(10) if matches(job=id)] == jobs
+    names = ["", "default", "mail", "news", "dead"]
+    assert {name for name in names if matches(tube=name)} == tubes
 
 
 NAMES_BY_TAG = {

@@ -6,7 +6,8 @@ import pytest
 
 from raftd.backups.directory_state import DirectoryState
 from raftd.backups.new_directory import find_warnings
-from raftd.cli.offline.job_history import history
+from raftd.cli.offline.job_history import _DESCRIPTIONS, history
+from raftd.jobs.model.job_events import JobEventKind
 from raftd.raft.membership import encode
 from raftd.raft.messages import Configuration, Entry, EntryKind
 from raftd.schema import commands as c
@@ -71,3 +72,7 @@ def test_new_cluster_warns_about_open_parents():
     queue.request(o.CloseParents([1]))
     (warning,) = find_warnings(queue.machine)
     assert warning.startswith("jobs 2-3: a parent that was still open may lack children")
+
+
+def test_each_kind_of_event_has_a_description():
+    assert _DESCRIPTIONS.keys() == set(JobEventKind)
