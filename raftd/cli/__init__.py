@@ -22,7 +22,7 @@ The rules:
   for the command's file.
 - Every start imports all declarations. Commands therefore import large modules (Rich, YAML,
   OpenSSL, Twisted and the state machine) and modules that need Unix only when they run.
-  `support/platforms.py` disables the commands that the operating system cannot run.
+  `main.py` disables the commands that the operating system cannot run.
 - A command reports a failure by raising an exception. `raftd/common/diagnostics.py` turns it into
   a message and an exit status.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from copy import copy
 
 import click
@@ -47,13 +48,18 @@ from raftd.cli.security.revoke import revoke
 from raftd.cli.security.tls import tls
 from raftd.cli.security.token import token
 from raftd.cli.security.user import user
-from raftd.cli.support.platforms import disable_unavailable_commands
 from raftd.cli.testing.bench import bench
 from raftd.cli.testing.chaos import chaos
 from raftd.cli.testing.demo import demo
 from raftd.cli.testing.sim import sim
 from raftd.common import exit_signals
 from raftd.common.diagnostics import handle_errors
+from raftd.errors import CommandRefused, describe_linux_requirement
+
+#: Commands that start nodes or write to data directories. `serve` has its own check.
+_LINUX_COMMANDS = ("restore", "recover", "bench", "chaos", "demo")
+#: Commands that need the file locks or signals of Unix.
+_UNIX_COMMANDS = ("serve", "backup", "log", "sim")
 
 
 class _Main(click.Group):
@@ -134,6 +140,20 @@ def _add_alias(name: str, command: click.Command) -> None:
     main.add_command(alias)
 
 
-disable_unavailable_commands(main)
+def _disable(command: click.Command, path: str, names: tuple[str, ...]) -> None:
+    """Make the commands `names` and their subcommands fail with a message. --help still works."""
+
+    def refuse(**arguments: object) -> None:
+        if click.get_current_context().invoked_subcommand is None:
+            raise CommandRefused(describe_linux_requirement(f"`raftd {path}`"))
+
+    if path.partition(" ")[0] in names:
+        command.callback = refuse
+    for name, subcommand in getattr(command, "commands", {}).items():
+        _disable(subcommand, f"{path} {name}".lstrip(), names)
+
+
+if sys.platform != "linux":
+    _disable(main, "", _LINUX_COMMANDS + (_UNIX_COMMANDS if sys.platform == "win32" else ()))
 _add_alias("transfer", leader.commands["transfer"])
 _add_alias("scale", bench.commands["capacity"])

@@ -13,7 +13,6 @@ import msgspec
 from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
 from raftd.cli.support.output import (
     JsonFormat,
-    build_table,
     format_size,
     json_rows,
     print_rows,
@@ -126,10 +125,9 @@ def scrub(cluster: ClusterClient, form: JsonFormat | None) -> None:
     if form is not None:
         print_rows(map(_as_fields, members), form, is_indented=True)
     elif results:
-        print_table(build_table(_HEADINGS, map(_row, results, results.values()), _HEADINGS, gap=2))
+        print_table(_HEADINGS, map(_row, results, results.values()), _HEADINGS)
     problems = [f"node {each.node} was not checked: {each.error}" for each in members if each.error]
-    problems += _find_differences(results)
-    problems += _find_damage(results)
+    problems += _find_problems(results)
     for line in problems:
         print_error(line)
     raise SystemExit(1 if problems else 0)
@@ -205,15 +203,11 @@ def _as_fields(member: _Member) -> dict[str, object]:
     return {"node": member.node, "result": fields}
 
 
-def _find_differences(results: dict[int, ScrubStatus]) -> Iterator[str]:
-    """Yield a line for each node whose state does not agree with that of a majority."""
+def _find_problems(results: dict[int, ScrubStatus]) -> Iterator[str]:
+    """Yield a line for each state that differs, then for damage that remains, then the remedy."""
     for node, status in results.items():
         if problem := _STATE_PROBLEMS.get(status.state):
             yield f"the state of node {node} {problem} (see `raftd docs repairs states`)"
-
-
-def _find_damage(results: dict[int, ScrubStatus]) -> Iterator[str]:
-    """Yield a line for each node with damage that remains, and then the remedy."""
     for node, status in results.items():
         if status.lost_jobs:
             unlisted = status.lost_jobs - len(status.lost_ids)

@@ -397,17 +397,13 @@ def _fit_table(rows: list[dict[str, object]], width: int) -> RenderableType:
     return build_table(widths, ([row[heading] for heading in widths] for row in rows), right)
 
 
-def as_fields(results: Results) -> list[dict[str, object]]:
-    """Return a JSON object for each node, with its `status` or an `error`."""
-    return [
-        {"address": format_address(*address)}
-        | (
-            {"status": _fields(result)}
-            if isinstance(result, DetailedStatus)
-            else {"error": str(result)}
-        )
-        for address, result in results.items()
-    ]
+def as_fields(results: Results) -> Iterator[dict[str, object]]:
+    """Yield a JSON object for each node, with its `status` or an `error`."""
+    for address, result in results.items():
+        if isinstance(result, DetailedStatus):
+            yield {"address": format_address(*address), "status": _fields(result)}
+        else:
+            yield {"address": format_address(*address), "error": str(result)}
 
 
 def _fields(status: DetailedStatus) -> dict[str, object]:

@@ -11,7 +11,6 @@ from raftd.cli.jobs.job import process_jobs
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import (
     JsonFormat,
-    build_table,
     json_rows,
     print_fields,
     print_rows,
@@ -71,7 +70,7 @@ def errors(
     elif found:
         headings = ("kind", "count", "recent", "first", "last", "job", "error")
         rows = map(_error_row, found)
-        print_table(build_table(headings, rows, right=("count", "recent", "job"), gap=2))
+        print_table(headings, rows, right=("count", "recent", "job"))
     else:
         click.echo(f"no job in tube {tube!r} has failed recently", err=True)
 

@@ -17,14 +17,7 @@ from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.directory_options import find_directory, open_file_system
 from raftd.cli.support.job_options import header_option
 from raftd.cli.support.job_output import format_duration, format_progress, job_fields
-from raftd.cli.support.output import (
-    JsonFormat,
-    build_table,
-    json_rows,
-    print_table,
-    progress_bar,
-    stream_rows,
-)
+from raftd.cli.support.output import JsonFormat, json_rows, print_table, progress_bar, stream_rows
 from raftd.errors import CommandRefused, ConfigError, RaftdError, describe_linux_requirement
 from raftd.limits import MAX_REPLAY_JOBS
 from raftd.schema.search import SearchState
@@ -257,7 +250,7 @@ def _print_jobs(found: Iterator[JobInfo], max_rows: int) -> bool:
         headings.insert(2, "group")
         for job, row in zip(listed, rows, strict=True):
             row.insert(2, _excerpt(job.group))
-    print_table(build_table(headings, rows, right=("id", "age", "failures"), gap=2))
+    print_table(headings, rows, right=("id", "age", "failures"))
     if next(found, None) is not None:
         click.echo("more jobs match: use --limit to list them", err=True)
     return True

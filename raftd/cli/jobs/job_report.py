@@ -10,13 +10,7 @@ import click
 
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.cli.support.job_output import OUTCOME_TEXTS, format_duration, print_attributes
-from raftd.cli.support.output import (
-    JsonFormat,
-    build_table,
-    print_rows,
-    print_table,
-    printable_text,
-)
+from raftd.cli.support.output import JsonFormat, print_rows, print_table, printable_text
 from raftd.cli.support.times import format_log_time
 from raftd.client.errors import Refused, TimedOut
 from raftd.common.reporting import printable
@@ -98,7 +92,7 @@ def print_report(report: JobReport, form: JsonFormat | None) -> None:
             (f"{format_duration(attempt.age)} ago", attempt.worker, attempt.error)
             for attempt in report.job.failed_attempts
         )
-        print_table(build_table(("failed", "worker", "error"), rows, gap=2))
+        print_table(("failed", "worker", "error"), rows)
         click.echo()
     if report.traceback:
         click.echo(f"{printable_text(report.traceback.rstrip().expandtabs())}\n")

@@ -6,16 +6,13 @@ import click
 
 from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.job_options import priority_option, token_option
-from raftd.common.number_options import SECONDS
+from raftd.cli.support.job_options import delay_option, priority_option, token_option
 
 
 @click.command(short_help="Release a reserved job.")
 @click.argument("id", type=ID)
 @token_option
-@click.option(
-    "--delay", type=SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
-)
+@delay_option
 @priority_option
 @cluster_options()
 def release(

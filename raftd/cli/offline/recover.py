@@ -45,34 +45,26 @@ def recover(
     form a majority. Jobs stored only on other nodes are lost.
     """
     from raftd.backups import recover as recovery
-
-    if accept_tail and new_cluster:
-        raise click.UsageError("--new-cluster and --accept-tail cannot be combined")
-    if drop_damaged_jobs and not new_cluster:
-        raise click.UsageError("--drop-damaged-jobs requires --new-cluster")
-    if new_cluster:
-        _create_new_cluster(config, node, data, drop_damaged_jobs)
-        return
-    for line in recovery.recover(find_directory(config, node, data), accept_tail):
-        click.echo(line)
-
-
-def _create_new_cluster(
-    config: str | None, node: str | None, data: str | None, drops_damaged_jobs: bool
-) -> None:
-    from raftd.backups import recover as recovery
     from raftd.backups.data_directory import check_directory
     from raftd.config import load
     from raftd.storage.filesystem import RealFileSystem
     from raftd.storage.inspect import read_log
 
+    if accept_tail and new_cluster:
+        raise click.UsageError("--new-cluster and --accept-tail cannot be combined")
+    if drop_damaged_jobs and not new_cluster:
+        raise click.UsageError("--drop-damaged-jobs requires --new-cluster")
+    if not new_cluster:
+        for line in recovery.recover(find_directory(config, node, data), accept_tail):
+            click.echo(line)
+        return
     loaded = load(config, data)
     if node is None or loaded.auto_membership:
         target = find_directory(config, node, data)
     else:
         target = f"{loaded.data}/{node}"
     check_directory(target)
-    log = read_log(RealFileSystem(), target, accepts_loss=drops_damaged_jobs)
+    log = read_log(RealFileSystem(), target, accepts_loss=drop_damaged_jobs)
     id, configuration = log.identity.node, log.configuration
     if loaded.find_slot(id) in loaded.nodes:
         address = member_address(loaded, id)
@@ -83,6 +75,6 @@ def _create_new_cluster(
             f"the address of node {id} is unknown: use --config to specify a configuration "
             "file that contains this node"
         )
-    kept, meta = recovery.create_new_cluster(target, id, address, warn, drops_damaged_jobs)
+    kept, meta = recovery.create_new_cluster(target, id, address, warn, drop_damaged_jobs)
     print_next_steps(loaded, meta, config, data)
     click.echo(f"The previous directory was moved to {kept}. Remove it when no longer needed.")

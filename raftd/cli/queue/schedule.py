@@ -14,7 +14,6 @@ from raftd.cli.support.job_options import header_option, time_limit_option
 from raftd.cli.support.job_output import format_headers
 from raftd.cli.support.output import (
     JsonFormat,
-    build_table,
     json_object,
     json_rows,
     print_fields,
@@ -135,7 +134,7 @@ def list_schedules(form: JsonFormat | None, cluster: ClusterClient) -> None:
         )
         for info in cluster.client.schedules()
     )
-    print_table(build_table(headings, rows, right=("put", "skipped"), has_rule=True))
+    print_table(headings, rows, right=("put", "skipped"), has_rule=True)
 
 
 @schedule.command("show", short_help="Show a schedule.")

@@ -12,14 +12,7 @@ import msgspec
 from raftd.cli.support.argument_types import version_option
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_duration, format_pause, tube_fields
-from raftd.cli.support.output import (
-    JsonFormat,
-    build_table,
-    json_rows,
-    print_rows,
-    print_table,
-    progress_bar,
-)
+from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, progress_bar
 from raftd.common.number_options import SECONDS, Number
 from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_GROUPS_LISTED
@@ -193,7 +186,7 @@ def list_groups(tube: str, limit: int, form: JsonFormat | None, cluster: Cluster
         print_rows(map(msgspec.structs.asdict, groups), form)
     elif groups:
         headings = ("group", "jobs", "ready", "reserved", "blocked", "blocked by")
-        print_table(build_table(headings, map(_group_row, groups), right=headings[1:-1], gap=2))
+        print_table(headings, map(_group_row, groups), right=headings[1:-1])
     else:
         click.echo(f"tube {tube!r} has no groups", err=True)
 
@@ -436,7 +429,7 @@ def tubes(lists_all: bool, form: JsonFormat | None, cluster: ClusterClient) -> N
         _tube_row(stats, counts, recent.get(stats.tube, Figures()), waited_ms.get(stats.tube))
         for stats in found
     )
-    print_table(build_table(headings, rows, right=headings[1:], has_rule=True))
+    print_table(headings, rows, right=headings[1:], has_rule=True)
     if hidden := len(every) - len(found):
         click.echo(f"internal tubes of frameworks: {hidden:,} (list them with --all)", err=True)
 

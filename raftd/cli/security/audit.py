@@ -9,14 +9,7 @@ import msgspec
 
 from raftd.cli.security.access_requests import read_audit_log
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.cli.support.output import (
-    JsonFormat,
-    build_table,
-    json_rows,
-    print_rows,
-    print_table,
-    with_aliases,
-)
+from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, with_aliases
 from raftd.cli.support.times import format_span
 
 
@@ -52,4 +45,4 @@ def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat |
         )
         for record in records
     )
-    print_table(build_table(("age", "user", "action", "target", "node", "entry"), cells, gap=2))
+    print_table(("age", "user", "action", "target", "node", "entry"), cells)

@@ -5,21 +5,17 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import urlencode
 
 from raftd.cli.security.access_requests import read_audit_log
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
-from raftd.cli.support.cluster_options import ClusterClient
+from raftd.cli.support.cluster_options import ClusterClient, format_url
 from raftd.client.admin_connection import connect_to_any
 from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
-from raftd.client.url import HostPort
-from raftd.client.url_parameters import SCHEME, SECURE_SCHEME
-from raftd.common.addresses import format_address
 from raftd.common.new_files import check_does_not_exist
 from raftd.errors import CommandRefused, LoginFailed, NodeUnreachable, RaftdError
 from raftd.schema.users import AddToken, Change
@@ -34,12 +30,6 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
 #: The files of a URL, by the name of their parameter.
 Files = dict[str, Path]
-
-
-def format_url(addresses: Iterable[HostPort], is_secure: bool, files: Files) -> str:
-    hosts = ",".join(format_address(*address) for address in addresses)
-    query = urlencode(files, safe="/")
-    return f"{SECURE_SCHEME if is_secure else SCHEME}{hosts}{'?' * bool(query)}{query}"
 
 
 def format_export(url: str) -> str:

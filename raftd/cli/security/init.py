@@ -13,12 +13,11 @@ from raftd.cli.security.access_requests import change_access
 from raftd.cli.security.client_files import (
     find_certificate_files,
     format_export,
-    format_url,
     requires_certificate,
 )
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.security.shared_options import out_option
-from raftd.cli.support.cluster_options import ClusterClient, admin_options
+from raftd.cli.support.cluster_options import ClusterClient, admin_options, format_url
 from raftd.common.new_files import check_does_not_exist
 from raftd.errors import CommandRefused, NodeNotListening
 from raftd.schema.levels import ACCESS_LEVEL

@@ -16,9 +16,9 @@ from raftd.cli.security.client_files import (
     check_certificate_name,
     find_certificate_files,
     format_export,
-    format_url,
     read_authority,
 )
+from raftd.cli.support.cluster_options import format_url
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 

@@ -27,14 +27,6 @@ def _parse_duration_ms(ctx: click.Context, param: click.Parameter, value: str | 
     return int(match[1]) * UNITS_S[match[2]] * 1_000
 
 
-_EXPIRES = click.option(
-    "--expires",
-    callback=_parse_duration_ms,
-    metavar="TIME",
-    help="Time until the token expires, such as 12h or 90d.  [default: never]",
-)
-
-
 @click.group(short_help="Manage user tokens.")
 def token() -> None:
     """Manage user tokens. To list them, run `raftd user list`."""
@@ -43,7 +35,12 @@ def token() -> None:
 @token.command("create", short_help="Create a token.")
 @click.argument("user")
 @click.argument("name", default=DEFAULT_TOKEN, metavar="[NAME]")
-@_EXPIRES
+@click.option(
+    "--expires",
+    callback=_parse_duration_ms,
+    metavar="TIME",
+    help="Time until the token expires, such as 12h or 90d.  [default: never]",
+)
 @out_option
 @admin_options()
 def token_create(

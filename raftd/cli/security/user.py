@@ -16,14 +16,7 @@ from raftd.cli.security.client_files import format_export, issue_credentials
 from raftd.cli.security.shared_options import force_option
 from raftd.cli.support.argument_types import read_secret
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.cli.support.output import (
-    JsonFormat,
-    build_table,
-    json_rows,
-    print_rows,
-    print_table,
-    with_aliases,
-)
+from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, with_aliases
 from raftd.cli.support.times import format_span
 from raftd.common.diagnostics import warn
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
@@ -178,7 +171,7 @@ def _show_users(users: list[UserInfo], form: JsonFormat | None) -> None:
         print_rows(map(_user_fields, users), form)
     else:
         headings = ("user", "granted", "denied", "credentials", "quota")
-        print_table(build_table(headings, map(_user_row, users), gap=2))
+        print_table(headings, map(_user_row, users))
 
 
 def _user_row(user: UserInfo) -> list[str]:
@@ -193,7 +186,6 @@ def _user_row(user: UserInfo) -> list[str]:
 
 
 def _user_fields(user: UserInfo) -> dict[str, object]:
-    """Return a user as JSON fields."""
     return {
         **asdict(user),
         "grants": [with_aliases(asdict(grant), {"is_denied": "denied"}) for grant in user.grants],

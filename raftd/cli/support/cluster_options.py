@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from functools import cached_property, wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
@@ -204,6 +205,12 @@ def find_listeners(config: str, name: Literal["client", "line"]) -> list[HostPor
     return found
 
 
+def format_url(addresses: Iterable[HostPort], is_secure: bool, values: Mapping[str, object]) -> str:
+    hosts = ",".join(format_address(*address) for address in addresses)
+    query = urlencode(values, safe="/")
+    return f"{SECURE_SCHEME if is_secure else SCHEME}{hosts}{'?' * bool(query)}{query}"
+
+
 def _read_url(path: str) -> str:
     """Return the URL of the cluster in a configuration file. Raises ConfigError or ValueError.
 
@@ -212,7 +219,7 @@ def _read_url(path: str) -> str:
     """
     from raftd.config import TlsMode, load
 
-    hosts = [format_address(*listener) for listener in find_listeners(path, "client")]
+    addresses = find_listeners(path, "client")
     config = load(path)
     parameters: dict[str, str] = {}
     is_secure = config.tls is not None and config.tls.mode is not TlsMode.ACCEPT
@@ -232,5 +239,4 @@ def _read_url(path: str) -> str:
         default = parse_parameters(url_or_default(None))
         names = ("token", "user", "password") if "password" in default else ("token",)
         parameters |= {name: default[name] for name in names if name in default}
-    query = f"?{urlencode(parameters, safe='/')}" if parameters else ""
-    return f"{SECURE_SCHEME if is_secure else SCHEME}{','.join(hosts)}{query}"
+    return format_url(addresses, is_secure, parameters)

@@ -10,6 +10,9 @@ from raftd.common.number_options import SECONDS, Number
 token_option = click.option(
     "--token", type=ID, required=True, help="Token printed by `raftd reserve` for the job."
 )
+delay_option = click.option(
+    "--delay", type=SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
+)
 priority_option = click.option(
     "--priority", type=PRIORITY, help="New priority; 0 is the most urgent."
 )
@@ -36,9 +39,7 @@ def header_option(help: str = "Header of the job.") -> Decorator:
 
 
 _NEW_JOB_OPTIONS = (
-    click.option(
-        "--delay", type=SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
-    ),
+    delay_option,
     click.option(
         "--priority",
         type=PRIORITY,

@@ -143,9 +143,16 @@ def build_table(
     return table
 
 
-def print_table(table: Table) -> None:
+def print_table(
+    headings: Iterable[str],
+    rows: Iterable[Iterable[object]],
+    right: Sequence[str] = (),
+    has_rule: bool = False,
+) -> None:
+    """Print a table. The arguments are those of `build_table`."""
     from raftd.common.console_width import ensure_width
 
+    table = build_table(headings, rows, right, gap=2, has_rule=has_rule)
     ensure_width(create_console()).print(table)
 
 

@@ -12,10 +12,6 @@ from raftd.cli.support.argument_types import is_specified
 from raftd.cli.support.output import create_console
 from raftd.common.number_options import Number
 
-_WORK_HELP = (
-    "Operations to measure. put: only puts; cycle: put, reserve and delete; handoff: like cycle, "
-    "with producers and workers on different nodes; both: put, then cycle."
-)
 _AGAINST_HELP = (
     "Another server to measure in alternating rounds. Can be repeated. Servers that are not "
     "installed are skipped."
@@ -42,7 +38,8 @@ _DATA = click.option(
     "--work",
     default="both",
     type=click.Choice(["put", "cycle", "handoff", "both"]),
-    help=_WORK_HELP,
+    help="Operations to measure. put: only puts; cycle: put, reserve and delete; handoff: like "
+    "cycle, with producers and workers on different nodes; both: put, then cycle.",
 )
 @click.option(
     "--connections",

@@ -9,7 +9,6 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import TypeVar
 
-import msgspec
 from rich import box
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
@@ -39,14 +38,6 @@ _JOB_STATES = ("ready", "reserved", "delayed", "buried")
 _T = TypeVar("_T")
 
 
-class Kill(msgspec.Struct, frozen=True):
-    """A killed leader (`node`), and the longest gap between acknowledged puts."""
-
-    node: int
-    new_leader: int
-    interruption_s: float
-
-
 class Demo:
     """A demo run that prints its progress to `console`."""
 
@@ -59,7 +50,8 @@ class Demo:
             "", total=1 + KILLS * (_LOAD_BEFORE_KILL_S + _LOAD_AFTER_KILL_S) + 1
         )
         self._start_s = time.monotonic()
-        self._kills: list[Kill] = []
+        #: The longest gap in seconds between acknowledged puts, by description of the kill.
+        self._interruptions_s: dict[str, float] = {}
         self._missing_job_count = 0
         self._cluster: LocalCluster
 
@@ -97,17 +89,17 @@ class Demo:
                 f"node {leader} is the leader; starting {_PRODUCERS} producers and {_WORKERS} "
                 "workers"
             )
-            self._advance(1)
+            self._progress.advance(self._bar, 1)
             self._load.start()
-            for _ in range(KILLS):
-                self._kill_leader()
+            for number in range(1, KILLS + 1):
+                self._kill_leader(number)
             self._load.finish_putting()
             put, processed = self._load.counts()
             self._print(f"producers have stopped; draining the queue ({put - processed:,} left)")
             self._wait_for(self._is_empty, "an empty queue on every node")
             self._load.finish()
             self._missing_job_count = self._count_missing_jobs()
-            self._advance(1)
+            self._progress.advance(self._bar, 1)
         return self._print_result()
 
     def _count_missing_jobs(self) -> int:
@@ -121,7 +113,7 @@ class Demo:
             tube = client.stats("default")
         return tube.total_jobs - tube.deletes if tube is not None else 0
 
-    def _kill_leader(self) -> None:
+    def _kill_leader(self, number: int) -> None:
         self._run_load(_LOAD_BEFORE_KILL_S)
         leader = self._wait_for(self._cluster.find_leader, "a leader")
         killed_s = time.monotonic()
@@ -131,7 +123,8 @@ class Demo:
         self._print(f"node {new_leader} is the new leader")
         self._run_load(killed_s + _LOAD_AFTER_KILL_S - time.monotonic())
         interruption_s = self._load.longest_gap_s(killed_s, time.monotonic())
-        self._kills.append(Kill(leader, new_leader, interruption_s))
+        kill = f"kill {number} (new leader: node {new_leader} instead of {leader})"
+        self._interruptions_s[kill] = interruption_s
         self._print(f"no put was acknowledged for {interruption_s:.2f} s; restarting node {leader}")
         self._cluster.start(leader)
         wait_for(lambda: self._cluster.stats(leader), description=f"node {leader} to start")
@@ -174,10 +167,7 @@ class Demo:
         while (remaining_s := end_s - time.monotonic()) > 0:
             time.sleep(min(remaining_s, _REFRESH_INTERVAL_S))
             self._show_counts()
-            self._advance(_REFRESH_INTERVAL_S)
-
-    def _advance(self, seconds: float) -> None:
-        self._progress.advance(self._bar, seconds)
+            self._progress.advance(self._bar, _REFRESH_INTERVAL_S)
 
     def _print(self, text: str) -> None:
         self._console.print(f"{time.monotonic() - self._start_s:5.1f} s  {text}", soft_wrap=True)
@@ -201,12 +191,8 @@ class Demo:
         table.add_row(
             "duplicated (deleted twice)", f"{duplicated:,}", style="red" if duplicated else "green"
         )
-        for number, kill in enumerate(self._kills, 1):
-            table.add_row(
-                f"interruption of puts after kill {number} "
-                f"(new leader: node {kill.new_leader} instead of {kill.node})",
-                f"{kill.interruption_s:.2f} s",
-            )
+        for kill, interruption_s in self._interruptions_s.items():
+            table.add_row(f"interruption of puts after {kill}", f"{interruption_s:.2f} s")
         table.add_row("puts without a reply (outcome unknown)", f"{load.unanswered_puts:,}")
         table.add_row("jobs reserved again", f"{reserved_again:,}")
         ensure_width(self._console).print(table)
