@@ -165,13 +165,6 @@ class Options(usage.Options):
         ]
 
 
-#: Example configuration in an error message: the default node with different ports.
-_EXAMPLE_WITH_OTHER_PORTS = (
-    "{cluster: raftd, data: raftd-data, nodes: {1: {host: 127.0.0.1, line: 11310, client: 11311, "
-    "peer: 11312, http: 11313}}}"
-)
-
-
 def _parse_host_port(value: str) -> tuple[str, int]:
     with suppress(ValueError):
         host, port = parse_address(value)
@@ -195,7 +188,8 @@ def port_conflict_hint(options: Options, port: int | str) -> str:
         return f". To use another port, specify --{listener}"
     return (
         ". To use other ports, start the node with --config FILE and this line in FILE: "
-        f"{_EXAMPLE_WITH_OTHER_PORTS}"
+        "{cluster: raftd, data: raftd-data, nodes: {1: {host: 127.0.0.1, line: 11310, "
+        "client: 11311, peer: 11312, http: 11313}}}"
     )
 
 

@@ -42,19 +42,14 @@ def read_body_file(fs: FileSystem, path: str, file: BodyFile, start: int = 0) ->
         )
 
 
-def locate_body_files(size_bytes: int, meta: Meta) -> Iterator[tuple[BodyFile, int]]:
-    """Yield the body files of a backup of `size_bytes`, with their offsets."""
-    start = size_bytes - meta.body_bytes
+def locate_body_files(fs: FileSystem, path: str, meta: Meta) -> Iterator[tuple[BodyFile, int]]:
+    """Yield the body files of a backup with their offsets. Raises CorruptionError."""
+    start = fs.size(path) - meta.body_bytes
+    if start <= 0:
+        raise CorruptionError(f"{path}: the file is incomplete")
     for file in meta.body_files:
         yield file, start
         start += file.size_bytes
-
-
-def read_body_offsets(fs: FileSystem, path: str, meta: Meta) -> Iterator[tuple[BodyFile, int]]:
-    """Return the body files of a backup with their offsets. Raises CorruptionError."""
-    if fs.size(path) <= meta.body_bytes:
-        raise CorruptionError(f"{path}: the file is incomplete")
-    return locate_body_files(fs.size(path), meta)
 
 
 def _verify(fs: FileSystem, path: str, on_step: Callable[[], None]) -> Meta:
@@ -63,7 +58,7 @@ def _verify(fs: FileSystem, path: str, on_step: Callable[[], None]) -> Meta:
     for _ in reader.pieces():
         on_step()
     damaged = set()
-    for file, start in read_body_offsets(fs, path, reader.meta):
+    for file, start in locate_body_files(fs, path, reader.meta):
         try:
             for _ in read_body_file(fs, path, file, start):
                 on_step()

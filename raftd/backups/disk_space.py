@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from raftd.backups.rotation import list_backups, remove_early, select_removable
+from raftd.backups.rotation import list_backups, select_removable
 from raftd.backups.served_backup import BackupSource
 from raftd.config import load
 from raftd.errors import CommandRefused
@@ -124,9 +124,7 @@ class BackupSpace:
         """Make room for `backup_bytes` and the reserve, or raise CommandRefused."""
         reserve_bytes, margin_bytes = self._find_reserve(snapshot_bytes, state_bytes)
         needed_bytes = backup_bytes + reserve_bytes
-        free_bytes = remove_early(
-            self._directory, self._list_removable(), needed_bytes, margin_bytes, self._warn
-        )
+        free_bytes = self._remove_early(needed_bytes, margin_bytes)
         if free_bytes < needed_bytes:
             reserve = f" and {reserve_bytes} must stay free for the node on this file system"
             raise CommandRefused(
@@ -134,6 +132,25 @@ class BackupSpace:
                 f"{snapshot_bytes} bytes{reserve if reserve_bytes else ''}, but only {free_bytes} "
                 "are free. Free some space, or use another file system"
             )
+
+    def _remove_early(self, needed_bytes: int, margin_bytes: int) -> int:
+        """Remove the oldest backups until `needed_bytes` and the margin are free.
+
+        Nothing is removed if even `needed_bytes` cannot be freed. Return the free bytes.
+        """
+        sizes = {path: path.stat().st_size for path in self._list_removable()}
+        free_bytes = self._fs.free(self._directory)
+        if free_bytes + sum(sizes.values()) < needed_bytes:
+            return free_bytes
+        for path, size_bytes in sizes.items():
+            if free_bytes >= needed_bytes + margin_bytes:
+                break
+            path.unlink()
+            self._fs.sync_directory(self._directory)
+            free_bytes += size_bytes
+            self._warn(f"removed the backup {path} early to free disk space")
+        # A file with another link, or in a snapshot of the file system, frees no space.
+        return self._fs.free(self._directory)
 
     def _list_removable(self) -> list[Path]:
         if not self._rotates or self._status is None:

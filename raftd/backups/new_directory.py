@@ -151,11 +151,6 @@ def find_warnings(machine: StateMachine) -> Iterator[str]:
             f"{describe_jobs(open_ids)}: a parent that was still open may lack children. It "
             "expires unless you close it with `raftd parent close`"
         )
-    yield from _describe_credentials(machine)
-
-
-def _describe_credentials(machine: StateMachine) -> Iterator[str]:
-    """Yield a warning about the users of a restored cluster, and one for each valid token."""
     users = machine.access.users
     if not users:
         return

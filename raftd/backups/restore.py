@@ -8,10 +8,7 @@ from contextlib import ExitStack, contextmanager
 
 import msgspec
 
-from raftd.backups.backup_file import (
-    read_body_file,
-    read_body_offsets,
-)
+from raftd.backups.backup_file import locate_body_files, read_body_file
 from raftd.backups.encryption import EncryptedFiles, is_encrypted
 from raftd.backups.new_directory import (
     building_directory,
@@ -77,7 +74,11 @@ def restore(
     meta, machine = _read_state(source, path, progress)
     token = replace_tokens(machine) if new_token_file is not None else None
     with building_directory(temporary), ExitStack() as rollback:
-        _copy_body_files(source, path, meta, f"{temporary}/bodies", progress)
+        with _rejecting_damage(path):
+            for file, start in locate_body_files(source, path, meta):
+                parts = read_body_file(source, path, file, start)
+                write_file(body_path(f"{temporary}/bodies", file.number), parts)
+                progress(start + file.size_bytes, source.size(path))
         meta = msgspec.structs.replace(meta, cluster=cluster or meta.cluster)
         meta = write_state(temporary, machine, meta, node, address)
         if new_token_file is not None and token is not None:
@@ -132,13 +133,3 @@ def _read_state(fs: FileSystem, path: str, progress: Progress) -> tuple[Meta, St
             f"{path} is not a valid backup: its contents are inconsistent. Nothing was changed"
         )
     return meta, machine
-
-
-def _copy_body_files(
-    fs: FileSystem, path: str, meta: Meta, directory: str, progress: Progress
-) -> None:
-    """Copy the body files of a backup to `directory`. Raises CommandRefused."""
-    with _rejecting_damage(path):
-        for file, start in read_body_offsets(fs, path, meta):
-            write_file(body_path(directory, file.number), read_body_file(fs, path, file, start))
-            progress(start + file.size_bytes, fs.size(path))

@@ -1,4 +1,4 @@
-"""`raftd backup --keep`: backup rotation, and early removal when disk space is short.
+"""`raftd backup --keep`: backup rotation.
 
 File names contain a prefix of the cluster id. The backups of other clusters are therefore never
 removed, even if a cluster was recreated with the same name. The name also shows whether a backup
@@ -68,33 +68,6 @@ def select_removable(backups: list[Path], keep: int) -> list[Path]:
     """Return `backups`, which are oldest first, without the last `keep` and the last complete."""
     complete = [path for path in backups if not path.name.endswith(_INCOMPLETE_SUFFIX)]
     return [path for path in backups[:-keep] if path not in complete[-1:]]
-
-
-def remove_early(
-    directory: str,
-    backups: list[Path],
-    needed_bytes: int,
-    margin_bytes: int,
-    warn: Callable[[str], None],
-) -> int:
-    """Remove the oldest of `backups` until `needed_bytes` and the margin are free.
-
-    Nothing is removed if even `needed_bytes` cannot be freed. Return the free bytes.
-    """
-    fs = RealFileSystem()
-    free_bytes = fs.free(directory)
-    sizes = {path: path.stat().st_size for path in backups}
-    if free_bytes + sum(sizes.values()) < needed_bytes:
-        return free_bytes
-    for path, size_bytes in sizes.items():
-        if free_bytes >= needed_bytes + margin_bytes:
-            break
-        path.unlink()
-        fs.sync_directory(directory)
-        free_bytes += size_bytes
-        warn(f"removed the backup {path} early to free disk space")
-    # A file with another link, or in a snapshot of the file system, frees no space.
-    return fs.free(directory)
 
 
 @contextmanager

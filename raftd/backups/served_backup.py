@@ -135,7 +135,7 @@ class ServedState(SavedState):
         for piece in reader.pieces():
             loader.feed(piece)
         loader.finish()
-        located = locate_body_files(self._served.size(SERVED_PATH), reader.meta)
+        located = locate_body_files(self._served, SERVED_PATH, reader.meta)
         self.starts = {file.number: start for file, start in located}
         if ids := self._verify_old_files(reader.meta.body_files):
             self._drop_jobs(

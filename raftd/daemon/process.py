@@ -7,7 +7,6 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, NoReturn
 
 from twisted.application import service
@@ -122,8 +121,8 @@ class ProcessService(service.MultiService):
     def startService(self) -> None:
         # Install the handlers first: reading the data directory can take minutes, and these signals
         # would otherwise terminate the process.
-        for number, call in ((signal.SIGHUP, self._reload), (signal.SIGUSR1, self._drain)):
-            signal.signal(number, partial(self._signal_received, call))
+        signal.signal(signal.SIGHUP, lambda *_: self._reactor.callFromThread(self._reload))
+        signal.signal(signal.SIGUSR1, lambda *_: self._reactor.callFromThread(self._drain))
         with self._exit_on_error():
             super().startService()
         for note in self._notes:
@@ -145,9 +144,6 @@ class ProcessService(service.MultiService):
         if isinstance(self._current, JoiningNode):
             return "the node is waiting for an id"
         return self._current.find_unready_reason(needs_leader)
-
-    def _signal_received(self, call: Callable[[], None], number: int, frame: object) -> None:
-        self._reactor.callFromThread(call)
 
     def _drain(self) -> None:
         if isinstance(self._current, RaftdService):

@@ -260,7 +260,6 @@ class RaftdService(service.MultiService):
         )
 
     def _startup_message(self) -> str:
-        """Return the startup message, which lists the listeners and the data directory."""
         address = self.config.address(self.node_id)
         listeners = [
             f"{name} {format_address(address.interface, port)}"

@@ -108,14 +108,8 @@ def new_client(
     Raises RaftdError.
     """
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(user_uri(cluster, user))]
-    return _sign(
-        authority,
-        f"raftd {cluster} user {user}",
-        names,
-        [ExtendedKeyUsageOID.CLIENT_AUTH],
-        days,
-        key,
-    )
+    uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    return _sign(authority, f"raftd {cluster} user {user}", names, uses, days, key)
 
 
 def create_revocation_list(
@@ -187,29 +181,7 @@ def _create_builder(
 ) -> x509.CertificateBuilder:
     """Return a builder for a certificate that is valid until `end`."""
     constraints = x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None)
-    return (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.now(UTC) - _CLOCK_TOLERANCE)
-        .not_valid_after(end)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(constraints, critical=True)
-        .add_extension(_key_usage(is_authority), critical=True)
-    )
-
-
-def _common_name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _truncate(text, 64))])
-
-
-def _truncate(text: str, max_bytes: int) -> str:
-    return text.encode()[:max_bytes].decode(errors="ignore")
-
-
-def _key_usage(is_authority: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(
+    usage = x509.KeyUsage(
         digital_signature=not is_authority,
         key_cert_sign=is_authority,
         crl_sign=is_authority,
@@ -220,6 +192,25 @@ def _key_usage(is_authority: bool) -> x509.KeyUsage:
         encipher_only=False,
         decipher_only=False,
     )
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(datetime.now(UTC) - _CLOCK_TOLERANCE)
+        .not_valid_after(end)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(constraints, critical=True)
+        .add_extension(usage, critical=True)
+    )
+
+
+def _common_name(text: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _truncate(text, 64))])
+
+
+def _truncate(text: str, max_bytes: int) -> str:
+    return text.encode()[:max_bytes].decode(errors="ignore")
 
 
 # -- files ------------------------------------------------------------------------------------
@@ -262,7 +253,6 @@ def update_revocation_list(
 
 
 def has_signed(authority: CertifiedKey, certificate: x509.Certificate) -> bool:
-    """Return whether the authority has signed the certificate."""
     try:
         certificate.verify_directly_issued_by(authority.certificate)
     except (ValueError, TypeError, InvalidSignature):

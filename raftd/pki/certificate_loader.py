@@ -328,7 +328,6 @@ def _read_protected_key(path: str) -> PrivateKeyTypes:
 
 
 def find_uris(certificate: x509.Certificate) -> list[str]:
-    """Return the URIs in the certificate."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (x509.ExtensionNotFound, ValueError):

@@ -20,7 +20,6 @@ _CRL_HEADER = b"-----BEGIN X509 CRL-----"
 
 
 def read_certificates(path: str | Path) -> list[x509.Certificate]:
-    """Return the certificates in a file."""
     return _read(path, "PEM certificates", x509.load_pem_x509_certificates)
 
 
@@ -34,7 +33,6 @@ def read_crls(path: str | Path) -> list[x509.CertificateRevocationList]:
 
 
 def read_private_key(path: str | Path) -> PrivateKeyTypes:
-    """Return the private key in a file."""
     expected = "a PEM private key without a passphrase"
     return _read(path, expected, lambda data: load_pem_private_key(data, None))
 

@@ -27,7 +27,6 @@ class CertificateId(NamedTuple):
 
 
 def identify(certificate: x509.Certificate) -> CertificateId:
-    """Return the properties that identify this certificate in a revocation list."""
     try:
         digest = key_hash(certificate.public_key())
     except (ValueError, UnsupportedAlgorithm):
