@@ -85,15 +85,6 @@ class Raft(RaftState):
         return self.membership.is_removed(self.node, self.log.commit_index)
 
     @property
-    def has_active_leader(self) -> bool:
-        """Whether this node follows an active leader, and so ignores other candidates (R5)."""
-        return (
-            self.role is Role.FOLLOWER
-            and self.leader != 0
-            and self.elapsed_ticks < self.election_ticks
-        )
-
-    @property
     def replication(self) -> Replication | None:
         """Replication to the followers; None unless this node is the leader."""
         return self._leader.replication if self._leader is not None else None
@@ -165,10 +156,6 @@ class Raft(RaftState):
             remaining = self.election.timeout_ticks - self.elapsed_ticks
             return max(1, min(self.election_ticks // 2, remaining))
         return 1
-
-    def campaign(self, reason: str) -> None:
-        """Start an election, unless this node is the leader or not a voter."""
-        self.election.campaign(reason)
 
     def step(self, sender: int, message: Message) -> None:
         """Handle a message from `sender`.

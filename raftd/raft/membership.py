@@ -20,12 +20,11 @@ from raftd.errors import UNDECODABLE
 from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.raft.messages import Configuration, Entry, EntryKind, MemberAddress
 
-#: A host name, or an IPv4 or IPv6 address.
 _CONFIG = EntryKind.CONFIG  # avoids a slow enum lookup
+#: A host name, or an IPv4 or IPv6 address.
 _HOST = re.compile(r"[A-Za-z0-9_.:%-]{1,255}")
-_decoder = msgspec.msgpack.Decoder(Configuration)
 encode = msgspec.msgpack.Encoder().encode
-decode = _decoder.decode
+decode = msgspec.msgpack.Decoder(Configuration).decode
 
 
 def is_valid_sequence(prev: int, entries: Iterable[Entry]) -> bool:

@@ -225,37 +225,26 @@ class ReadIndexReply(_Message, frozen=True, tag=8):
     clock_ms: int
 
 
-class TransferLeadership(
-    msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False, forbid_unknown_fields=True
-):
+class _Request(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    node: int
+
+
+class TransferLeadership(_Request, frozen=True, tag=1):
     """Transfer leadership to `node`."""
 
-    node: int
 
-
-class AddMember(
-    msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False, forbid_unknown_fields=True
-):
+class AddMember(_Request, frozen=True, tag=2):
     """Add `node` as a learner. It is promoted to a voter automatically when it has caught up."""
 
-    node: int
     address: MemberAddress
 
 
-class PromoteMember(
-    msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False, forbid_unknown_fields=True
-):
+class PromoteMember(_Request, frozen=True, tag=3):
     """Promote a learner to a voter."""
 
-    node: int
 
-
-class RemoveMember(
-    msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False, forbid_unknown_fields=True
-):
+class RemoveMember(_Request, frozen=True, tag=4):
     """Remove `node` permanently. Its id is never reused."""
-
-    node: int
 
 
 AdminRequest = TransferLeadership | AddMember | PromoteMember | RemoveMember

@@ -260,7 +260,7 @@ class Cluster:
         """Make `node` the leader, as if election timeouts had passed."""
         for raft in (peer.raft for peer in self.peers.values()):
             raft.elapsed_ticks = raft.election_ticks
-        self[node].campaign("requested by the test")
+        self[node].election.campaign("requested by the test")
         self.settle()
         if self[node].role is Role.CANDIDATE:  # no voter knows log time, and one has not replied
             self.tick(HEARTBEAT, [node])
@@ -332,7 +332,7 @@ def create_peer(
 
 def win_election(peer) -> None:
     """Make `peer` the leader with the vote of node 3."""
-    peer.raft.campaign("requested by the test")
+    peer.raft.election.campaign("requested by the test")
     peer.pump()
     peer.raft.step(3, PreVoteReply(peer.raft.term + 1, True))
     peer.pump()

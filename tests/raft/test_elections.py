@@ -75,7 +75,7 @@ def test_paper_5_2_only_voter_becomes_leader_at_once():
 
 def test_paper_5_2_candidate_follows_a_leader_of_its_term():
     peer = create_peer()
-    peer.raft.campaign("test")
+    peer.raft.election.campaign("test")
     peer.raft.step(2, PreVoteReply(1, True))
     assert peer.raft.role is Role.CANDIDATE
     peer.pump()
@@ -100,7 +100,7 @@ def test_paper_5_2_heartbeats_prevent_elections():
 def test_paper_5_2_split_votes_are_resolved():
     cluster = Cluster(4)
     for node in (1, 2):
-        cluster[node].campaign("both at once")
+        cluster[node].election.campaign("both at once")
     cluster.settle()
     cluster.tick(6 * T)
     assert len(cluster.leaders()) == 1
@@ -143,7 +143,7 @@ def test_r01_term_and_vote_are_durable_before_the_reply():
 def test_r01_candidate_requests_votes_after_its_own_vote_is_durable():
     peer = create_peer()
     peer.stalled = True
-    peer.raft.campaign("test")
+    peer.raft.election.campaign("test")
     peer.raft.step(2, PreVoteReply(1, True))
     assert not sent(peer, RequestVote)
     peer.stalled = False
@@ -193,7 +193,7 @@ def test_r01_no_new_election_while_a_vote_is_being_written():
 
 def test_r02_vote_is_kept_after_a_lost_election():
     peer = create_peer()
-    peer.raft.campaign("test")
+    peer.raft.election.campaign("test")
     peer.raft.step(2, PreVoteReply(1, True))
     peer.pump()
     for voter in (2, 3):
@@ -227,7 +227,7 @@ def test_r03_vote_request_with_an_old_log_raises_the_term():
 
 def test_r03_pre_votes_and_votes_are_counted_separately():
     peer = create_peer(voters=5, term=1)
-    peer.raft.campaign("test")
+    peer.raft.election.campaign("test")
     for voter in (2, 3, 4):
         peer.raft.step(voter, RequestVoteReply(1, True, False, None, WALL_MS))
     assert peer.raft.role is Role.PRE_CANDIDATE
@@ -245,7 +245,7 @@ def test_r03_pre_votes_and_votes_are_counted_separately():
 
 def test_r04_pre_vote_of_another_term_does_not_count():
     peer = create_peer(term=4)
-    peer.raft.campaign("test")
+    peer.raft.election.campaign("test")
     for term in (3, 4, 6):
         peer.raft.step(2, PreVoteReply(term, True))
     assert peer.raft.role is Role.PRE_CANDIDATE
@@ -262,7 +262,7 @@ def test_r04_pre_vote_requires_an_up_to_date_log():
 
 def test_r04_pre_vote_changes_neither_term_nor_vote():
     peer, requester = create_peer(1), create_peer(2)
-    requester.raft.campaign("test")
+    requester.raft.election.campaign("test")
     peer.raft.step(2, PreVote(1, 0, 0))
     # A grant has the term of the request.
     assert [(m.term, m.granted) for m in sent(peer, PreVoteReply)] == [(1, True)]
@@ -274,7 +274,7 @@ def test_r04_pre_vote_changes_neither_term_nor_vote():
 
 def test_r04_rejected_pre_vote_returns_the_higher_term():
     peer, requester = create_peer(1, term=8), create_peer(2, term=3)
-    requester.raft.campaign("test")
+    requester.raft.election.campaign("test")
     peer.raft.step(2, PreVote(4, 0, 0))
     (refusal,) = sent(peer, PreVoteReply)
     assert (refusal.term, refusal.granted) == (8, False)
@@ -315,7 +315,7 @@ def test_r06_pre_candidates_forget_a_failed_leader():
     cluster.elect(3)
     cluster.dead.add(3)
     for node in (1, 2):
-        cluster[node].campaign("both at once")
+        cluster[node].election.campaign("both at once")
         assert cluster[node].leader == 0
     cluster.settle()
     assert cluster[1].term == cluster[2].term == 2  # both nodes won their pre-vote
@@ -335,7 +335,7 @@ def test_r07_leader_without_a_quorum_steps_down():
 def test_r07_new_peer_counts_as_recently_active():
     cluster = Cluster(3)
     cluster.filter = lambda sender, to, message: not isinstance(message, AppendEntriesReply)
-    cluster[1].campaign("test")
+    cluster[1].election.campaign("test")
     cluster.settle()
     cluster.tick(T, nodes=[1])
     assert cluster[1].is_leader
@@ -558,7 +558,7 @@ def test_new_leader_starts_log_time_at_the_highest_estimate(source):
     ahead = WALL_MS + 50_000
     if source == "candidate":
         peer.raft.step(3, append(1, 1, 1, clock=ahead))
-    peer.raft.campaign("test")
+    peer.raft.election.campaign("test")
     peer.raft.step(2, PreVoteReply(2, True))
     peer.pump()
     peer.raft.step(
@@ -604,7 +604,7 @@ def create_candidate_without_log_time():
     """
     peer = create_peer(voters=3, log=entries(1), term=1)
     peer.raft.set_time(0, WALL_MS + 10**11)
-    peer.raft.campaign("test")
+    peer.raft.election.campaign("test")
     peer.raft.step(2, PreVoteReply(2, True))
     peer.pump()
     peer.raft.step(2, RequestVoteReply(2, True, False, None, WALL_MS + 10**11))
@@ -680,7 +680,7 @@ def test_slow_disk_does_not_shorten_the_wait_for_a_log_time_estimate():
     peer = create_peer(voters=5, log=entries(1), term=1)
     peer.raft.set_time(0, WALL_MS + 10**11)
     peer.stalled = True
-    peer.raft.campaign("test")
+    peer.raft.election.campaign("test")
     for voter in (2, 3):
         peer.raft.step(voter, PreVoteReply(2, True))
     peer.pump()

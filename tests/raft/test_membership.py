@@ -113,7 +113,7 @@ def test_r23_new_leader_rejects_changes_before_its_first_commit():
     )
     for raft in (peer.raft for peer in cluster.peers.values()):
         raft.elapsed_ticks = T
-    cluster[2].campaign("requested by the test")
+    cluster[2].election.campaign("requested by the test")
     cluster.settle()
     assert cluster[2].is_leader
     with expect_refusal(AdminOutcome.LEADER_NOT_READY):
@@ -392,7 +392,7 @@ def test_r27_own_vote_of_a_node_being_removed_does_not_count():
     joint = remove(Configuration(b"", (1, 2, 3)), 1)
     log = [config_entry(1, 1, joint), config_entry(2, 1, leave_joint(joint))]
     peer = create_peer(log=log, term=1)
-    peer.raft.campaign("requested by the test")
+    peer.raft.election.campaign("requested by the test")
     assert {to for to, _ in peer.pump()} == {2, 3}
     peer.raft.step(2, PreVoteReply(2, True))
     assert peer.raft.role is Role.PRE_CANDIDATE
@@ -408,7 +408,7 @@ def test_r27_node_being_removed_waits_for_the_log_time_of_each_voter():
     joint = remove(Configuration(b"", (1, 2, 3, 4)), 1)
     log = [config_entry(1, 1, joint), config_entry(2, 1, leave_joint(joint))]
     peer = create_peer(log=log, term=1)
-    peer.raft.campaign("test")
+    peer.raft.election.campaign("test")
     for voter in (2, 3):
         peer.raft.step(voter, PreVoteReply(2, True))
     peer.pump()

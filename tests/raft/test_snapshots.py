@@ -223,7 +223,7 @@ def test_r30_node_replies_to_its_leader_during_an_installation():
 
 def test_r30_candidate_installs_no_snapshot():
     peer = create_peer(log=entries(1), term=1)
-    peer.raft.campaign("requested by the test")
+    peer.raft.election.campaign("requested by the test")
     assert not peer.raft.begin_installation(Snapshot(5, 1, SNAPSHOT_BYTES, 1))
     assert not peer.raft.is_installing
 

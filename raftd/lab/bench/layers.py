@@ -179,7 +179,7 @@ def _run_raft() -> int:
 
     for core in cores.values():
         core.set_time(1, 1)
-    cores[1].campaign("benchmark")
+    cores[1].election.campaign("benchmark")
     deliver_all()
     data = _encode_puts(1)
     for _ in range(_BATCHES):

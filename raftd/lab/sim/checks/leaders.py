@@ -20,6 +20,7 @@ from raftd.raft.messages import (
     RequestVoteReply,
 )
 from raftd.raft.quorum import has_majority
+from raftd.raft.ready import Role
 
 #: Maximum relative rate of a monotonic clock, and the tolerance for rounding in milliseconds.
 _MAX_CLOCK_RATE = 1.02
@@ -191,7 +192,11 @@ def watch_messages(run: RunRecord, process: Process) -> None:
         ):
             step(sender, message)
             return
-        has_active_leader = raft.has_active_leader and raft.leader != sender
+        has_active_leader = (
+            raft.role is Role.FOLLOWER
+            and raft.leader not in (0, sender)
+            and raft.elapsed_ticks < raft.election_ticks
+        )
         term, waiting = raft.term, len(raft.output.send_now)
         step(sender, message)
         last = raft.output.send_now[waiting:]
