@@ -23,11 +23,8 @@ _MIDDLES_S = [(low + 1 + high) / 2000 for low, high in pairwise([-1, *BOUNDS_MS,
 Buckets = dict[int, int]
 
 
-class HistoryPoint(Struct, array_like=True, gc=False):
-    """A step of a tube's history, up to sample number `sample`, when `ready` jobs were ready.
-
-    The percentiles are bucket numbers.
-    """
+class _Step(Struct, array_like=True, gc=False):
+    """A step of a tube's history, up to sample number `sample`, when `ready` jobs were ready."""
 
     sample: int = 0
     ready: int = 0
@@ -36,6 +33,18 @@ class HistoryPoint(Struct, array_like=True, gc=False):
     completed: int = 0
     failed: int = 0
     died: int = 0
+
+    def add_counts(self, other: _Step) -> None:
+        self.added += other.added
+        self.removed += other.removed
+        self.completed += other.completed
+        self.failed += other.failed
+        self.died += other.died
+
+
+class HistoryPoint(_Step):
+    """A step with the percentiles of its durations, as bucket numbers."""
+
     wait_p50: int | None = None
     wait_p95: int | None = None
     run_p50: int | None = None
@@ -51,26 +60,15 @@ class HistoryPoint(Struct, array_like=True, gc=False):
         )
 
 
-class JobTally(Struct, array_like=True, gc=False):
-    """Like `HistoryPoint`, but with all durations, so that periods can be combined exactly."""
+class JobTally(_Step):
+    """A step with all its durations, so that periods can be combined exactly."""
 
-    sample: int = 0
-    ready: int = 0
-    added: int = 0
-    removed: int = 0
-    completed: int = 0
-    failed: int = 0
-    died: int = 0
     waits: Buckets = {}
     runs: Buckets = {}
 
     def add(self, later: JobTally) -> None:
         self.sample, self.ready = later.sample, later.ready
-        self.added += later.added
-        self.removed += later.removed
-        self.completed += later.completed
-        self.failed += later.failed
-        self.died += later.died
+        self.add_counts(later)
         for own, other in ((self.waits, later.waits), (self.runs, later.runs)):
             for bucket, count in other.items():
                 own[bucket] = own.get(bucket, 0) + count
@@ -101,8 +99,8 @@ def _find_percentiles(buckets: Buckets) -> tuple[int | None, int | None]:
 def combine(points: list[HistoryPoint]) -> HistoryPoint:
     """Return the sum of the counts, and for each percentile its median over the points."""
     total = HistoryPoint()
-    for name in ("added", "removed", "completed", "failed", "died"):
-        setattr(total, name, sum(getattr(point, name) for point in points))
+    for point in points:
+        total.add_counts(point)
     for name in ("wait_p50", "wait_p95", "run_p50", "run_p95"):
         known = sorted(value for point in points if (value := getattr(point, name)) is not None)
         setattr(total, name, known[len(known) // 2] if known else None)

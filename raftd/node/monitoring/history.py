@@ -390,11 +390,7 @@ class NodeHistory:
         for index, name in enumerate(names):
             for total, point in zip(totals, self._read_steps(name, level, first), strict=False):
                 total.ready += point.ready
-                total.added += point.added
-                total.removed += point.removed
-                total.completed += point.completed
-                total.failed += point.failed
-                total.died += point.died
+                total.add_counts(point)
             if index % 10 == 0:
                 yield
         return self._to_series(totals, level, first)
