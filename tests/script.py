@@ -74,7 +74,7 @@ class Script:
         self.output.append(line)
 
     def do_elect(self, node: str) -> None:
-        self.cluster[int(node)].raft.campaign("requested by the script")
+        self.cluster[int(node)].raft.election.campaign("requested by the script")
         self.cluster[int(node)].wake()
         self.cluster.run(100)
 

@@ -7,7 +7,6 @@ But a round serves every read that arrived before it began (R21), so these reads
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
@@ -31,19 +30,16 @@ class _Round(NamedTuple):
 class Reads:
     """Linearizable reads on `node`.
 
-    An unanswered request is retried after two election timeouts. `wake` schedules the next loop
-    iteration.
+    An unanswered request is retried after two election timeouts.
     """
 
-    def __init__(
-        self, node: NodeState, held_replies: HeldReplies, wake: Callable[[], None]
-    ) -> None:
+    def __init__(self, node: NodeState, held_replies: HeldReplies) -> None:
         self._raft = node.raft
         self._gateway = node.gateway
         self._timeout_ms = 2 * node.config.election_timeout_ms
         self._budget = node.budgets.reads
         self._held_replies = held_replies
-        self._wake = wake
+        self._wake = node.wake
         #: Pending ReadIndex requests, by number.
         self._rounds: dict[int, _Round] = {}
         #: Heap of (index, order, log time, reads) for confirmed requests.

@@ -8,7 +8,6 @@ from functools import partial
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level
 from raftd.node.bodies.held_replies import HeldReplies
-from raftd.node.environment import Observer
 from raftd.node.peers.comparison.reports import StateComparison
 from raftd.node.state import NodeState
 from raftd.raft.membership import decode
@@ -20,8 +19,7 @@ _BATCH = EntryKind.BATCH  # avoids a slow enum lookup
 class Replica:
     """Updates the replicated state on `node` and handles the side effects.
 
-    `wake` schedules the next loop iteration, and `run_later` calls a function with arguments in the
-    next reactor iteration.
+    `run_later` calls a function with arguments in the next reactor iteration.
     """
 
     def __init__(
@@ -29,15 +27,11 @@ class Replica:
         node: NodeState,
         held_replies: HeldReplies,
         comparison: StateComparison,
-        observer: Observer,
-        wake: Callable[[], None],
         run_later: Callable[..., object],
     ) -> None:
         self._node = node
         self._held_replies = held_replies
         self._comparison = comparison
-        self._observer = observer
-        self._wake = wake
         self._run_later = run_later
 
     def apply(self, entries: list[Entry]) -> list[Entry]:
@@ -58,7 +52,7 @@ class Replica:
             # replies must not be delivered.
             is_own = node.is_gateway_open
             if not store.identity.cluster_id and entry.kind is EntryKind.CONFIG:
-                store.update_identity(self._wake, cluster_id=decode(entry.data).cluster_id)
+                store.update_identity(node.wake, cluster_id=decode(entry.data).cluster_id)
             can_hold = bool(machine.bodies.files or self._held_replies.waiting)
             data = entry.data if entry.kind is _BATCH else b""
             effects = machine.apply(entry.index, entry.time_ms, data)
@@ -112,7 +106,7 @@ class Replica:
         """Record on disk whether users exist."""
         machine, store = self._node.machine, self._node.store
         if machine.access.is_enabled and not store.identity.has_users:
-            store.update_identity(self._wake, has_users=True)
+            store.update_identity(self._node.wake, has_users=True)
 
     def _reopen_gateway(self) -> None:
         """Reopen this node's gateway as a new incarnation if the cluster has closed it."""
@@ -120,7 +114,7 @@ class Replica:
         incarnation = gateway.incarnation + 1
         # A matching incarnation means that the write has already started.
         if gateway.is_closed and self._node.store.identity.incarnation != incarnation:
-            self._observer.gateway_closed(incarnation)
+            self._node.observer.gateway_closed(incarnation)
             self._open_next_incarnation()
 
     def restart_gateway(self) -> None:
@@ -138,6 +132,6 @@ class Replica:
             # number after a crash, and no other node would detect the restart.
             raft.incarnation = incarnation
             gateway.reopen(incarnation)
-            self._wake()
+            self._node.wake()
 
         store.update_identity(durable, incarnation=incarnation)

@@ -1,11 +1,12 @@
-"""Node state exposed to listeners and operators."""
+"""The part of a node that its components, listeners and operators share."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from random import Random
 
 from raftd.common.histogram import Histogram
+from raftd.common.note import Note
 from raftd.errors import CorruptionError
 from raftd.jobs.capacity.memory_estimate import estimate_bytes
 from raftd.jobs.machine import StateMachine
@@ -13,6 +14,7 @@ from raftd.jobs.snapshot.read import check_level, load
 from raftd.jobs.step_budget import LoopBudgets
 from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES, MAX_OLD_RESULT_BYTES
 from raftd.node.config import NodeConfig
+from raftd.node.environment import Environment, Observer, Transport
 from raftd.node.gateway.batches import Gateway
 from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.gateway.session_channel import OnReply, SessionChannel
@@ -25,11 +27,22 @@ from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL, LARGE_RESULTS_LEVEL
 from raftd.storage.store import Opened, Store
 
 
-class NodeState:
-    """A node's replicated state, log and client sessions."""
+class NodeState(ABC):
+    """A node's replicated state, log and client sessions, and its interfaces to the outside."""
 
-    def __init__(self, config: NodeConfig, random: Random, store: Store, opened: Opened) -> None:
+    def __init__(
+        self,
+        config: NodeConfig,
+        environment: Environment,
+        transport: Transport,
+        observer: Observer,
+        store: Store,
+        opened: Opened,
+    ) -> None:
         self.config = config
+        self.environment = environment
+        self.transport = transport
+        self.observer = observer
         self.store = store
         snapshots, identity = store.snapshots, opened.identity
         #: The replicated state, as applied on this node.
@@ -55,7 +68,7 @@ class NodeState:
             ),
             HardState(identity.term, identity.voted_for, identity.uncertain),
             identity.incarnation,
-            random,
+            environment.random,
             opened.config_entries,
         )
         if identity.has_diverged(opened.base.index):
@@ -87,6 +100,18 @@ class NodeState:
             store.write_s,
             self.raft.clock_ms,
         )
+
+    @abstractmethod
+    def wake(self) -> None:
+        """Schedule a loop iteration after the reactor has delivered all available input."""
+
+    @abstractmethod
+    def run_guarded(self, function: Callable[..., None], *args: object) -> None:
+        """Run the callback of a disk operation or a timer, then wake. An exception is fatal."""
+
+    def note(self, text: str, is_warning: bool = False) -> None:
+        """Log a message for operators."""
+        self.observer.message_logged(Note(text, is_warning))
 
     @property
     def is_gateway_open(self) -> bool:

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from raftd.common.histogram import LATENCIES, Histogram
-from raftd.common.note import Note
 from raftd.limits import TICK_MS
-from raftd.node.environment import Environment
+from raftd.node.state import NodeState
 from raftd.node.wall_clock import SystemClocks
-from raftd.raft.core import Raft
 
 #: Pauses longer than this many seconds are logged.
 LONG_PAUSE_S = 1.0
@@ -18,17 +14,11 @@ LONG_PAUSE_S = 1.0
 class Ticks:
     """Counts a node's ticks on each call to `Node.tick` and whenever input arrives."""
 
-    def __init__(
-        self,
-        environment: Environment,
-        raft: Raft,
-        clocks: SystemClocks,
-        on_note: Callable[[Note], None],
-    ) -> None:
-        self._environment = environment
-        self._raft = raft
+    def __init__(self, node: NodeState, clocks: SystemClocks) -> None:
+        self._node = node
+        self._environment = environment = node.environment
+        self._raft = raft = node.raft
         self._clocks = clocks
-        self._on_note = on_note
         #: How late `tick` was called, in seconds.
         self.delay_s = Histogram(LATENCIES)
         #: Number of ticks until the next call to `Node.tick`.
@@ -72,7 +62,7 @@ class Ticks:
                 f"the event loop was paused for {delay_s:.1f} s: the machine is overloaded, or the "
                 "process was suspended"
             )
-            self._on_note(Note(text, is_warning=True))
+            self._node.note(text, is_warning=True)
         return now_ms
 
     def limit(self, ticks: int, now_ms: int) -> None:

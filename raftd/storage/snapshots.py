@@ -374,11 +374,16 @@ class Snapshots:
         """The size of the newest snapshot without its body files, or 0."""
         return self._parts[self.newest].state_bytes if self.newest is not None else 0
 
+    @property
+    def body_files(self) -> tuple[BodyFile, ...]:
+        """The body files of the newest snapshot."""
+        return self.meta.body_files if self.meta is not None else ()
+
     def list_newest_files(self) -> list[str]:
         """Return the paths of the newest snapshot and its body files."""
         if self.newest is None:
             return []
-        numbers = (file.number for file in self._parts[self.newest].body_files)
+        numbers = (file.number for file in self.body_files)
         return [self._path(self.newest), *(body_path(self._bodies.directory, n) for n in numbers)]
 
     def remove_older(

@@ -7,7 +7,6 @@ from functools import partial
 
 from raftd.jobs.model.job import StoredBody
 from raftd.node.bodies.reader import BodyReader, OnBody, is_content
-from raftd.node.environment import Transport
 from raftd.node.state import NodeState
 from raftd.raft.quorum import has_majority
 from raftd.wire.peer import BodyReply, BodyRequest
@@ -33,10 +32,9 @@ class BodyCopies:
     up on a job.
     """
 
-    def __init__(self, node: NodeState, reader: BodyReader, transport: Transport) -> None:
-        self.reader = reader
+    def __init__(self, node: NodeState) -> None:
+        self.reader = BodyReader(node)
         self._node = node
-        self._transport = transport
         self._searches: dict[int, _Search] = {}  # by job id
         #: The peers that have not replied since a search timed out. No search waits for them.
         self._silent: set[int] = set()
@@ -60,12 +58,12 @@ class BodyCopies:
         self._end_if_failed(id, search)
 
     def _ask_peers(self, id: int, search: _Search) -> None:
-        raft, is_connected = self._node.raft, self._transport.is_connected
+        raft, is_connected = self._node.raft, self._node.transport.is_connected
         search.until_tick = raft.tick_count + _TIMEOUT_TICKS
         for peer in raft.peers:
             if peer not in search.lacking and peer not in search.asked and is_connected(peer):
                 search.asked.add(peer)
-                self._transport.send(peer, BodyRequest(id))
+                self._node.transport.send(peer, BodyRequest(id))
 
     def link_changed(self, peer: int) -> None:
         """Ask a peer that has connected, or stop waiting for a peer that has disconnected."""
@@ -96,7 +94,7 @@ class BodyCopies:
             self._end_if_failed(id, search)
 
     def _send_copy(self, peer: int, id: int, body: bytes | None) -> None:
-        self._transport.send(peer, BodyReply(id, body or b""))
+        self._node.transport.send(peer, BodyReply(id, body or b""))
 
     def tick(self) -> None:
         """Repeat a failed read, and end or repeat the searches that have timed out."""

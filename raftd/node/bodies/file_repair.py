@@ -8,20 +8,19 @@ rounds try again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from zlib import crc32
 
-from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job, StoredBody
 from raftd.node.bodies.fetch_from_peer import BodyCopies
 from raftd.node.bodies.file_rewrite import find_stored_jobs
 from raftd.node.bodies.writer import BodyWriter
 from raftd.node.state import NodeState
-from raftd.storage.bodies import BodyFile, body_path
+from raftd.storage.bodies import body_path
 
 #: Maximum number and approximate size in bytes of the bodies that are loaded at a time.
 _STEP_JOBS = 256
@@ -45,27 +44,15 @@ class _Round:
 
 
 class BodyRepair:
-    """The repair of a node's damaged body files.
+    """The repair of a node's damaged body files."""
 
-    `run_later` calls a function with arguments in the next reactor iteration, as part of the node.
-    """
-
-    def __init__(
-        self,
-        node: NodeState,
-        copies: BodyCopies,
-        writer: BodyWriter,
-        run_later: Callable[..., object],
-        on_note: Callable[[Note], None],
-    ) -> None:
+    def __init__(self, node: NodeState, copies: BodyCopies, writer: BodyWriter) -> None:
         #: Number of damaged bodies that this process has replaced.
         self.repaired_jobs = 0
         self._node = node
         self._files = node.store.bodies
         self._copies = copies
         self._writer = writer
-        self._run_later = run_later
-        self._on_note = on_note
         self._round: _Round | None = None
         self._due_tick: float = 0
         self._interval_ticks = _MIN_INTERVAL_TICKS
@@ -116,14 +103,8 @@ class BodyRepair:
         if not self._files.damaged or self._round is not None:
             return False
         unused = self._files.damaged - self._node.machine.bodies.files.keys()
-        return self._has_moved or (
-            bool(unused) and any(file.number in unused for file in self._snapshot_files)
-        )
-
-    @property
-    def _snapshot_files(self) -> tuple[BodyFile, ...]:
-        meta = self._node.store.snapshots.meta
-        return meta.body_files if meta is not None else ()
+        needed = self._node.store.snapshots.body_files
+        return self._has_moved or (bool(unused) and any(file.number in unused for file in needed))
 
     def snapshot_taken(self) -> None:
         """Record that a snapshot contains the bodies that have been moved so far."""
@@ -166,7 +147,7 @@ class BodyRepair:
         for number in sorted(files.damaged - self._known_files):
             path = body_path(files.directory, number)
             text = f"{path} is damaged or unreadable; moving its jobs to another file"
-            self._on_note(Note(text, is_warning=True))
+            self._node.note(text, is_warning=True)
             self._known_files.add(number)
             self.restart()
         if self._node.raft.tick_count >= self._due_tick:
@@ -222,7 +203,9 @@ class BodyRepair:
                     self.repaired_jobs += data is None
             round_.pending -= 1
             if round_.pending == 1:
-                self._run_later(self._step, round_)
+                self._node.environment.clock.callLater(
+                    0, self._node.run_guarded, self._step, round_
+                )
 
         if data is None:
             self._copies.search(job.id, body, loaded)
@@ -242,5 +225,5 @@ class BodyRepair:
                 f"no connected node has an intact copy of {'job' if len(ids) == 1 else 'jobs'} "
                 f"{listed}{more} (see `raftd docs repairs`)"
             )
-            self._on_note(Note(text, is_warning=True))
+            self._node.note(text, is_warning=True)
         self._lost, self._has_new_losses = set(ids), False

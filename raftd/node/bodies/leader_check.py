@@ -8,7 +8,6 @@ damage, also with this follower's copies, and replies when that repair is durabl
 from __future__ import annotations
 
 from raftd.node.bodies.scrub import Scrub
-from raftd.node.environment import Transport
 from raftd.node.peers.feature_levels import FeatureLevels
 from raftd.node.state import NodeState
 from raftd.wire.peer import FileCheckReply, FileCheckRequest
@@ -20,13 +19,11 @@ _VALID_TIMEOUTS = 10
 class LeaderCheck:
     """Both sides of the check."""
 
-    def __init__(
-        self, node: NodeState, scrub: Scrub, levels: FeatureLevels, transport: Transport
-    ) -> None:
+    def __init__(self, node: NodeState, scrub: Scrub, levels: FeatureLevels) -> None:
         self._raft = node.raft
         self._scrub = scrub
         self._levels = levels
-        self._transport = transport
+        self._transport = node.transport
         #: The followers that wait for this node's scrub.
         self._waiting: set[int] = set()
         #: The node that has confirmed its files, and the tick at which the confirmation expires.

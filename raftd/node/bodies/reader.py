@@ -8,9 +8,9 @@ from functools import partial
 from typing import NamedTuple
 from zlib import crc32
 
-from raftd.common.note import Note
 from raftd.jobs.model.job import StoredBody
-from raftd.storage.bodies import BodyFiles, body_path
+from raftd.node.state import NodeState
+from raftd.storage.bodies import body_path
 
 #: Called with a body, or with None if it is unavailable.
 OnBody = Callable[[bytes | None], None]
@@ -35,21 +35,12 @@ def is_content(data: bytes, body: StoredBody) -> bool:
 class BodyReader:
     """A queue of reads. One read is in progress at a time, and its block serves the next ones.
 
-    A read that fails with a temporary error is repeated on the next `tick`. `run_guarded(f, *args)`
-    calls f and stops the node if f raises.
+    A read that fails with a temporary error is repeated on the next `tick`.
     """
 
-    def __init__(
-        self,
-        files: BodyFiles,
-        read_ahead_bytes: int,
-        run_guarded: Callable[..., None],
-        on_note: Callable[[Note], None],
-    ) -> None:
-        self._files = files
-        self._read_ahead_bytes = read_ahead_bytes
-        self._run_guarded = run_guarded
-        self._on_note = on_note
+    def __init__(self, node: NodeState) -> None:
+        self._node = node
+        self._files = node.store.bodies
         self._queue: deque[tuple[StoredBody, OnBody]] = deque()
         self._blocks: deque[_Block] = deque(maxlen=_CACHED_BLOCKS)
         self._errors = 0
@@ -80,9 +71,9 @@ class BodyReader:
             body = self._queue[0][0]
             data = self._find_cached(body)
             if data is None:
-                size = max(body.size_bytes, self._read_ahead_bytes)
-                on_read = partial(self._run_guarded, self._block_read, body)
-                on_error = partial(self._run_guarded, self._read_failed, body)
+                size = max(body.size_bytes, self._node.config.limits.read_ahead_bytes)
+                on_read = partial(self._node.run_guarded, self._block_read, body)
+                on_error = partial(self._node.run_guarded, self._read_failed, body)
                 self._files.read(body.file, body.offset, size, on_read, on_error)
                 return
             self._finish_first(data)
@@ -101,7 +92,7 @@ class BodyReader:
         if self._errors == _REPORTED_ERRORS:
             path = body_path(self._files.directory, body.file)
             reason = getattr(error, "strerror", None) or type(error).__name__
-            self._on_note(Note(f"cannot read {path}: {reason}; retrying", is_warning=True))
+            self._node.note(f"cannot read {path}: {reason}; retrying", is_warning=True)
 
     def _block_read(self, body: StoredBody, block: bytes) -> None:
         self._errors = 0

@@ -8,13 +8,10 @@ slow; one that an operator starts reads as fast as the disk can.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from raftd.common.note import Note
-from raftd.node.environment import Environment
 from raftd.node.peers.comparison.reports import StateComparison
 from raftd.node.snapshots.compaction import Compaction
 from raftd.node.state import NodeState
@@ -59,19 +56,10 @@ class _Pass:
 
 
 class Scrub:
-    """The passes over a node's files.
-
-    `run_guarded(f, *args)` calls f and stops the node if f raises.
-    """
+    """The passes over a node's files."""
 
     def __init__(
-        self,
-        node: NodeState,
-        compaction: Compaction,
-        comparison: StateComparison,
-        environment: Environment,
-        run_guarded: Callable[..., None],
-        on_note: Callable[[Note], None],
+        self, node: NodeState, compaction: Compaction, comparison: StateComparison
     ) -> None:
         #: The Unix time at which this process last completed a pass, or None.
         self.completed_s: float | None = None
@@ -81,16 +69,13 @@ class Scrub:
         self._comparison = comparison
         self._compaction = compaction
         self._repair = compaction.repair
-        self._on_note = on_note
-        self._environment = environment
-        self._random = environment.random
-        self._run_guarded = run_guarded
+        self._random = node.environment.random
         self._pass = _Pass([], 0, None, 0)
         self._next_pass_ms = self._now_ms + self._limits.scrub_interval_ms * _FIRST_PASS_FRACTION
 
     @property
     def _now_ms(self) -> float:
-        return self._environment.clock.seconds() * 1000
+        return self._node.environment.clock.seconds() * 1000
 
     def start(self) -> None:
         """Start a pass without a rate limit, unless such a pass is in progress."""
@@ -146,27 +131,29 @@ class Scrub:
         self._pass.next_read_ms = self._now_ms
         self._comparison.start()
         self._pass.is_checking_votes = True
-        self._store.scrub_vote_file(partial(self._run_guarded, self._votes_checked, self._pass))
+        self._store.scrub_vote_file(
+            partial(self._node.run_guarded, self._votes_checked, self._pass)
+        )
         self._continue(self._pass)
 
     def _votes_checked(self, current: _Pass, damaged: list[str]) -> None:
         current.is_checking_votes = False
         current.damaged_files += len(damaged)
         for path in damaged:
-            self._on_note(Note(f"{path} was damaged or missing; rewrote it", is_warning=True))
+            self._node.note(f"{path} was damaged or missing; rewrote it", is_warning=True)
 
     def _continue(self, current: _Pass) -> None:
         if current.files:
             self._read_if_due(current)
             return
-        self.completed_s = self._environment.wall_s()
+        self.completed_s = self._node.environment.wall_s()
         self._repair.restart()
 
     def _read_if_due(self, current: _Pass) -> None:
         if current.is_reading or self._now_ms < current.next_read_ms:
             return
         file, current.is_reading = current.files[-1], True
-        on_read = partial(self._run_guarded, self._block_read, current, file.read_bytes)
+        on_read = partial(self._node.run_guarded, self._block_read, current, file.read_bytes)
         file.advance(self._limits.scrub_block_bytes, on_read)
 
     def _block_read(self, current: _Pass, offset: int, has_advanced: bool) -> None:

@@ -35,18 +35,9 @@ _RETRY_TICKS = 100
 
 
 class BodyWriter:
-    """The tasks that write a node's body files. They leave `min_free_bytes` of the disk to the log.
+    """The tasks that write a node's body files. They leave `min_free_bytes` to the log."""
 
-    `run_guarded(f, *args)` calls f and stops the node if f raises.
-    """
-
-    def __init__(
-        self,
-        node: NodeState,
-        reader: BodyReader,
-        min_free_bytes: int,
-        run_guarded: Callable[..., None],
-    ) -> None:
+    def __init__(self, node: NodeState, reader: BodyReader, min_free_bytes: int) -> None:
         self.is_busy = False
         #: Whether the disk had room for the last write.
         self.has_disk_space = True
@@ -55,7 +46,6 @@ class BodyWriter:
         self._files = node.store.bodies
         self._limits = node.config.limits
         self._min_free_bytes = min_free_bytes
-        self._run_guarded = run_guarded
         #: Whether the last task has prepared a snapshot that has not been taken yet.
         self._is_prepared = False
         self._write_tick = 0
@@ -106,7 +96,7 @@ class BodyWriter:
         if operation is None:
             self.is_busy = False
         else:
-            operation(partial(self._run_guarded, self._resume, task, machine))
+            operation(partial(self._node.run_guarded, self._resume, task, machine))
 
     # -- tasks --------------------------------------------------------------------------------
 

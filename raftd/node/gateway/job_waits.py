@@ -91,14 +91,13 @@ class _JobWait:
 
 
 class JobWaits:
-    """The waits of this node's clients. `call_later` runs a function as part of the node."""
+    """The waits of this node's clients."""
 
-    def __init__(self, node: NodeState, call_later: Callable[..., Any]) -> None:
+    def __init__(self, node: NodeState) -> None:
         #: The waits that have completed their read. The inner dicts are ordered sets.
         self.by_job: dict[_Subject, dict[_JobWait, None]] = {}
         self._by_channel: dict[OrderedChannel, dict[_JobWait, None]] = {}
         self._node = node
-        self._call_later = call_later
         self._next_event = 0  # position of the first job event that has not been checked
         self._next_entry = 0  # the first entry whose events have not been checked
 
@@ -167,7 +166,8 @@ class JobWaits:
             self._skip_events()
         self.by_job.setdefault(wait.subject, {})[wait] = None
         delay_s = min(timeout_ms, MAX_WAIT_MS) / 1000
-        wait.timer = self._call_later(delay_s, partial(self._check, wait, is_final=True))
+        check = partial(self._check, wait, is_final=True)
+        wait.timer = self._node.environment.clock.callLater(delay_s, self._node.run_guarded, check)
         self._check(wait)  # the result of the read can have been held back
 
     def _check(self, wait: _JobWait, is_final: bool = False) -> None:

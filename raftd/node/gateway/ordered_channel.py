@@ -140,10 +140,6 @@ class _Request(NamedTuple):
     done: Done
 
 
-def _ignore() -> None:
-    pass
-
-
 class ChannelState(Enum):
     """State of a session."""
 
@@ -233,7 +229,7 @@ class CommandQueue(ABC):
     def _drop(self) -> None:
         self._advance(ChannelState.CLOSED)
         # Break the reference cycle with the owner (`server/runtime/garbage_collector.py`).
-        self.on_lost = _ignore
+        self.on_lost = lambda: None
         self.queued.clear()
         self._count_bytes(-self.pending_bytes)
 

@@ -126,8 +126,4 @@ class SessionChannel(CommandQueue):
 
     def _drop(self) -> None:
         super()._drop()
-        self._on_reply = _ignore_reply
-
-
-def _ignore_reply(id: int, reply: object, index: int) -> None:
-    pass
+        self._on_reply = lambda id, reply, index: None

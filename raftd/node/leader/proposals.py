@@ -6,17 +6,15 @@ raise the feature level and record data directory ids. See also `schedules.py` a
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from raftd.errors import Overloaded
 from raftd.jobs.capacity import old_levels
 from raftd.jobs.capacity.allowances import DISK_MINIMUM_DIVISOR
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MIN_FREE_DISK_BYTES, TICK_MS
-from raftd.node.config import NodeConfig
 from raftd.node.peers.admission import Admission
 from raftd.node.peers.feature_levels import FeatureLevels
 from raftd.node.peers.rollback_detection import Positions
+from raftd.node.state import NodeState
 from raftd.raft.core import Raft
 from raftd.raft.messages import Configuration, EntryKind
 from raftd.schema.commands import (
@@ -68,22 +66,15 @@ def try_propose(raft: Raft, payload: bytes) -> bool:
 class LeaderProposals:
     """The proposals a node initiates while it is the leader.
 
-    `on_gateway_timeout` is called with the node and incarnation of a gateway that the leader
-    closes. `admission` provides the data directories of peers, and `positions` their memory limits.
+    `admission` provides the data directories of peers, and `positions` their memory limits.
     """
 
     def __init__(
-        self,
-        config: NodeConfig,
-        raft: Raft,
-        on_gateway_timeout: Callable[[int, int], None],
-        admission: Admission,
-        levels: FeatureLevels,
-        positions: Positions,
+        self, node: NodeState, admission: Admission, levels: FeatureLevels, positions: Positions
     ) -> None:
-        self._config = config
-        self._raft = raft
-        self._on_gateway_timeout = on_gateway_timeout
+        self._config = node.config
+        self._raft = node.raft
+        self._observer = node.observer
         self._admission = admission
         self._levels = levels
         self._positions = positions
@@ -168,7 +159,7 @@ class LeaderProposals:
             if silent_ticks * TICK_MS >= machine.settings.session_timeout_ms and self._propose_once(
                 CloseGateway(*key)
             ):
-                self._on_gateway_timeout(*key)
+                self._observer.gateway_timed_out(*key)
 
     def _check_limits(self, machine: StateMachine) -> None:
         """Propose the next change that the limits require, once the last one is applied."""

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from raftd.common.note import Note
 from raftd.limits import TICK_MS
 from raftd.node.monitoring.job_observer import MAX_DROPPED_SETS
 from raftd.node.state import NodeState
@@ -17,9 +14,8 @@ _PERIOD_TICKS = 60_000 // TICK_MS
 class EvictionLog:
     """Logs each dropped set, and the number of all evictions."""
 
-    def __init__(self, node: NodeState, on_note: Callable[[Note], None]) -> None:
+    def __init__(self, node: NodeState) -> None:
         self._node = node
-        self._on_note = on_note
         self._logged_total = sum(node.machine.kept.evicted.values())
         self._logged_sets = 0
         self._period_end_tick = 0
@@ -33,10 +29,10 @@ class EvictionLog:
                 "early: add memory or disk space, or keep fewer results "
                 "(see `raftd docs sizing limits`)"
             )
-            self._on_note(Note(text, is_warning=True))
+            node.note(text, is_warning=True)
             self._logged_total, self._logged_sets = total, 0
             self._period_end_tick = tick + _PERIOD_TICKS
         dropped = node.job_events.observer.dropped_sets
         while dropped and self._logged_sets < MAX_DROPPED_SETS:
-            self._on_note(Note(describe_dropped_set(*dropped.popleft()), is_warning=True))
+            node.note(describe_dropped_set(*dropped.popleft()), is_warning=True)
             self._logged_sets += 1

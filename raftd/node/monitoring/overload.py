@@ -7,10 +7,8 @@ memory and disk (`node/snapshots/disk_space.py`). `OverloadMonitor` combines the
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import NamedTuple
 
-from raftd.common.note import Note
 from raftd.jobs.capacity import admission
 from raftd.jobs.capacity.allowances import is_near_limit
 from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
@@ -64,12 +62,9 @@ class Overload(NamedTuple):
 class OverloadMonitor:
     """Computes the `Overload` of `node`, applies it to the gateway, and logs its changes."""
 
-    def __init__(
-        self, node: NodeState, positions: Positions, on_note: Callable[[Note], None]
-    ) -> None:
+    def __init__(self, node: NodeState, positions: Positions) -> None:
         self._node = node
         self._positions = positions
-        self._on_note = on_note
         #: Whether this node has reached its own memory limit.
         self._is_at_limit = False
         #: Whether it therefore rejects puts, even if the cluster does not.
@@ -128,7 +123,7 @@ class OverloadMonitor:
             text = (
                 f"memory is {state}: the queue uses {used_bytes >> 20} of {limit_bytes >> 20} MiB"
             )
-            self._on_note(Note(text, is_low))
+            self._node.note(text, is_low)
         buffer_bytes = node.config.limits.resident_body_bytes + node.max_job_size
         has_unwritten_bodies = machine.bodies.resident_bytes > buffer_bytes
         is_old = machine.level < MEMORY_LIMIT_LEVEL
@@ -152,16 +147,16 @@ class OverloadMonitor:
             (old.disk, new.disk, "disk space"),
         ):
             if after and not before:
-                self._on_note(Note(f"rejecting puts: {after}", is_warning=True))
+                self._node.note(f"rejecting puts: {after}", is_warning=True)
             elif before and not after:
-                self._on_note(Note(f"no longer rejecting puts for lack of {name}"))
+                self._node.note(f"no longer rejecting puts for lack of {name}")
         # A large request can be rejected while the allowance is mostly unused, and is not logged.
         if new.is_allowance_used_up and not old.is_allowance_used_up:
             text = (
                 "running tasks have used up their allowance: raise max_memory_bytes, free disk "
                 f"space, or delete jobs ({_MANUAL})"
             )
-            self._on_note(Note(text, is_warning=True))
+            self._node.note(text, is_warning=True)
 
     def _is_from_producer(self, number: int, put: object) -> bool:
         machine = self._node.machine

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from raftd.common.note import Note
 from raftd.node.state import NodeState
 from raftd.schema.commands import Settings
 
@@ -15,9 +12,8 @@ class SettingsCheck:
     The leader's configuration takes precedence, because the leader proposes the settings.
     """
 
-    def __init__(self, node: NodeState, on_note: Callable[[Note], None]) -> None:
+    def __init__(self, node: NodeState) -> None:
         self._node = node
-        self._on_note = on_note
         #: The most recently compared settings, and whether this node was the leader.
         self._checked: tuple[Settings, bool] | None = None
 
@@ -46,4 +42,4 @@ class SettingsCheck:
                 f"uses {used}, the leader's value. If this node becomes leader, {configured} "
                 "takes effect"
             )
-            self._on_note(Note(f"{text}. Configure the same value on all nodes", is_warning=True))
+            self._node.note(f"{text}. Configure the same value on all nodes", is_warning=True)

@@ -20,14 +20,10 @@ class _Waiting(NamedTuple):
 
 
 class FeatureLevels:
-    """The feature level that each node reported in its last Hello message.
+    """The feature level that each node reported in its last Hello message."""
 
-    `call_soon` calls a function in the next reactor iteration.
-    """
-
-    def __init__(self, node: NodeState, call_soon: Callable[..., object]) -> None:
+    def __init__(self, node: NodeState) -> None:
         self._node = node
-        self._call_soon = call_soon
         self._levels = {node.config.node: node.config.level}
         self._waiting: list[_Waiting] = []
 
@@ -72,4 +68,4 @@ class FeatureLevels:
             if used < wait.level and is_possible and raft.tick_count < wait.until_tick:
                 self._waiting.append(wait)
             else:
-                self._call_soon(wait.on_known)
+                self._node.environment.call_soon(wait.on_known)

@@ -11,11 +11,8 @@ A position also contains the node's limits, which peers must know even while the
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from msgspec.structs import replace
 
-from raftd.node.environment import Transport
 from raftd.node.peers.feature_levels import FeatureLevels
 from raftd.node.state import NodeState
 from raftd.raft.messages import Position
@@ -26,21 +23,12 @@ from raftd.wire.peer import Hello, Refusal, RefusalCode
 
 
 class Positions:
-    """The positions of this node and its peers. `started_us` identifies this process."""
+    """The positions of this node and its peers."""
 
-    def __init__(
-        self,
-        node: NodeState,
-        transport: Transport,
-        levels: FeatureLevels,
-        started_us: int,
-        wake: Callable[[], None],
-    ) -> None:
+    def __init__(self, node: NodeState, levels: FeatureLevels) -> None:
         self._node = node
-        self._transport = transport
         self._levels = levels
-        self._started_us = started_us
-        self._wake = wake
+        self._started_us = int(node.environment.wall_s() * 1e6)  # identifies this process
         #: The latest position of each peer.
         self.known = dict(node.store.identity.positions)
         self._is_reporting = node.store.identity.reports_position
@@ -66,7 +54,7 @@ class Positions:
         if loss := _describe_loss(hello, known):
             text = f"the disk of node {node} was rolled back or cloned: {loss}"
             return Refusal(RefusalCode.ROLLED_BACK, text)
-        if self._transport.is_connected(node):
+        if self._node.transport.is_connected(node):
             # If the earlier process has ended, the next report closes its connection.
             text = f"another process is still connected as node {node}: stop one of them"
             return Refusal(RefusalCode.OTHER_NODE, text)
@@ -145,7 +133,7 @@ class Positions:
         position = Position(self._started_us, raft.incarnation, index, *limits)
         for peer in raft.peers:
             if self._levels.find(peer) >= POSITIONS_LEVEL:
-                self._transport.send(peer, position)
+                self._node.transport.send(peer, position)
 
     def store(self) -> None:
         """Write the positions to the vote file if they have changed."""
@@ -156,7 +144,7 @@ class Positions:
             if not raft.membership.is_removed(node, raft.log.commit_index)
         }
         if self.known != store.identity.positions:
-            store.update_identity(self._wake, positions=dict(self.known))
+            store.update_identity(self._node.wake, positions=dict(self.known))
 
 
 def _describe_loss(hello: Hello, known: Position) -> str:

@@ -17,8 +17,6 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from math import inf
 
-from raftd.common.clock import Clock
-from raftd.common.note import Note
 from raftd.errors import ADVICE, CorruptionError
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import Loader
@@ -59,23 +57,12 @@ _INTERVALS_ON_DISK = 4
 #: measurement.
 FREE_SPACE_TICKS = 50
 
-Guarded = Callable[..., None]
-
 
 class Compaction:
-    """Snapshots and log compaction for one node.
-
-    `run_guarded(f, *args)` calls f and stops the node if f raises. `on_note` receives log messages.
-    """
+    """Snapshots and log compaction for one node."""
 
     def __init__(
-        self,
-        node: NodeState,
-        copies: BodyCopies,
-        clock: Clock,
-        run_guarded: Guarded,
-        replace_state: Callable[[StateMachine], None],
-        on_note: Callable[[Note], None],
+        self, node: NodeState, copies: BodyCopies, replace_state: Callable[[StateMachine], None]
     ) -> None:
         self._node = node
         self._copies = copies
@@ -85,19 +72,17 @@ class Compaction:
         self._store = store = node.store
         self._snapshots = store.snapshots
         self._incoming = store.incoming
-        self._clock = clock
-        self._run_guarded = run_guarded
+        self._clock = node.environment.clock
+        self._run_guarded = node.run_guarded
         #: Called to replace this node's state with the state from a leader's snapshot.
         self.replace_state = replace_state
         #: Returns whether the leader's files are known to be intact. Set by the owner.
         self.confirm_leader: Callable[[], bool] = lambda: False
-        self.damaged = DamagedFiles(node, on_note)
-        self._on_note = on_note
-        self._space = DiskSpaceMonitor(node, on_note)
+        self.damaged = DamagedFiles(node)
+        self._space = DiskSpaceMonitor(node)
         store.incoming.has_room = self._has_room_to_receive
-        self._bodies = BodyWriter(node, copies.reader, self._space.reserved_bytes // 2, run_guarded)
-        run_later = partial(clock.callLater, 0, run_guarded)
-        self.repair = BodyRepair(node, copies, self._bodies, run_later, on_note)
+        self._bodies = BodyWriter(node, copies.reader, self._space.reserved_bytes // 2)
+        self.repair = BodyRepair(node, copies, self._bodies)
         self._idle = IdleCheck(node.machine, config.limits.snapshot_min_bytes)
         self._backups = Backups(config.limits)
         self.is_taking = False
@@ -150,7 +135,7 @@ class Compaction:
             self._is_measuring = True
             self._store.measure_free_space(self._measured)
             rewriter = self._bodies.rewriter
-            self._reclaimable_bytes = rewriter.count_reclaimable_bytes(self._newest_body_files)
+            self._reclaimable_bytes = rewriter.count_reclaimable_bytes(self._snapshots.body_files)
         self.check_disk_space()
 
     def _measured(self) -> None:
@@ -275,11 +260,6 @@ class Compaction:
         return not is_repair or tick - self._entry_requested_tick < self._raft.election_ticks
 
     @property
-    def _newest_body_files(self) -> tuple[BodyFile, ...]:
-        meta = self._snapshots.meta
-        return meta.body_files if meta is not None else ()
-
-    @property
     def _is_due(self) -> bool:
         if self._retry_tick is not None:
             if self._raft.room.is_full and self._log_bytes == self._taken_log_bytes:
@@ -378,7 +358,7 @@ class Compaction:
                 self._retry_tick = self._raft.tick_count + SNAPSHOT_RETRY_TICKS
                 retry_s = SNAPSHOT_RETRY_TICKS * TICK_MS // 1000
                 text = f"failed to write a snapshot; retrying in {retry_s} s"
-            self._on_note(Note(f"{text}: {problem}", is_warning=True))
+            self._node.note(f"{text}: {problem}", is_warning=True)
             return
         self.written += 1
         self._failing_since_s = None
@@ -398,11 +378,8 @@ class Compaction:
             self._purge(snapshot)
             self._purge_index = snapshot.index
         self._remove_older()
-        self._on_note(
-            Note(
-                f"wrote a snapshot of the state at entry {snapshot.index} "
-                f"({snapshot.size_bytes} bytes)"
-            )
+        self._node.note(
+            f"wrote a snapshot of the state at entry {snapshot.index} ({snapshot.size_bytes} bytes)"
         )
 
     def _purge(self, newest: Snapshot) -> None:
@@ -563,19 +540,19 @@ class Compaction:
         cluster_id, log = self._store.identity.cluster_id, self._raft.log
         is_applying = log.applied_index < log.commit_index and not self._raft.diverged_index
         if meta is None:
-            self._on_note(
-                Note(f"the snapshot received from node {sender} is corrupted; requesting it again")
+            self._node.note(
+                f"the snapshot received from node {sender} is corrupted; requesting it again"
             )
         elif meta.cluster != self._config.cluster or (
             cluster_id and meta.configuration.cluster_id != cluster_id
         ):
-            self._on_note(
-                Note(f"ignored a snapshot from node {sender}: wrong cluster {meta.cluster!r}")
+            self._node.note(
+                f"ignored a snapshot from node {sender}: wrong cluster {meta.cluster!r}"
             )
         elif self._store.bodies.damaged and is_applying:
             pass  # the entries may have the missing bodies, and the leader repeats its offer
         elif self._raft.begin_installation(snapshot):
-            self._on_note(Note(f"loading snapshot at index {snapshot.index} from node {sender}"))
+            self._node.note(f"loading snapshot at index {snapshot.index} from node {sender}")
             loader = Loader(StateMachine(self._config.costs), self._config.level)
             self._load(snapshot, meta, loader, self._incoming.pieces())
 

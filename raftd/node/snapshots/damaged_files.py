@@ -6,19 +6,15 @@ no quorum. The damaged files are removed after it has been verified.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from raftd.common.note import Note
 from raftd.node.state import NodeState
 
 
 class DamagedFiles:
     """The damaged snapshots and segments of `node`, regardless of which read has found them."""
 
-    def __init__(self, node: NodeState, on_note: Callable[[Note], None]) -> None:
+    def __init__(self, node: NodeState) -> None:
         self._node = node
         self._store = node.store
-        self._on_note = on_note
         #: Whether damage has been logged since the last snapshot was started.
         self._is_new = False
 
@@ -43,7 +39,7 @@ class DamagedFiles:
         """Log the damage that has been found since the last call."""
         while self._store.new_damage:
             text = f"{self._store.new_damage.pop(0)}; replacing the file with a new snapshot"
-            self._on_note(Note(text, is_warning=True))
+            self._node.note(text, is_warning=True)
             self._is_new = True
 
     def snapshot_taken(self) -> None:

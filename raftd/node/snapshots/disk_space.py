@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.common.note import Note
 from raftd.limits import TICK_MS
 from raftd.node.state import NodeState
 from raftd.raft.messages import Snapshot, total_bytes
@@ -40,7 +39,7 @@ DISK_FULL = "the disk is full"
 class DiskSpaceMonitor:
     """Tracks whether the disk of `node` is low on space or full, and limits its log."""
 
-    def __init__(self, node: NodeState, on_note: Callable[[Note], None]) -> None:
+    def __init__(self, node: NodeState) -> None:
         #: The last known state is preserved across restarts.
         self.is_low = node.machine.is_disk_space_low
         #: The space reserved for the log: the configured minimum, but at least two segments.
@@ -48,7 +47,6 @@ class DiskSpaceMonitor:
             node.config.min_free_disk_bytes, 2 * node.store.segment_bytes, 4 * _MIN_RESTART_BYTES
         )
         self._node = node
-        self._on_note = on_note
         self._restart_bytes = self._transfer_bytes = 0
         #: The space for the snapshot that is being written, or 0, and the log's limit meanwhile.
         self._taken_bytes = self._max_log_bytes = 0
@@ -116,9 +114,9 @@ class DiskSpaceMonitor:
                 f"{sufficient_bytes >> 20} MiB required. "
                 "If too few nodes have free disk space, the cluster rejects puts"
             )
-            self._on_note(Note(text, is_warning=True))
+            self._node.note(text, is_warning=True)
         elif was_low and not self.is_low:
-            self._on_note(Note(f"disk space is sufficient again: {free_bytes >> 20} MiB free"))
+            self._node.note(f"disk space is sufficient again: {free_bytes >> 20} MiB free")
 
     def _update_full(self) -> None:
         node, raft, room = self._node, self._node.raft, self._node.raft.room
@@ -135,7 +133,7 @@ class DiskSpaceMonitor:
             if is_full
             else "the disk is no longer full: this node stores entries again"
         )
-        self._on_note(Note(text, is_full))
+        self._node.note(text, is_full)
 
     def count_spare_bytes(self) -> int:
         """Return the room for a leader's snapshot. A small one may use the space for a restart."""
@@ -164,7 +162,7 @@ class DiskSpaceMonitor:
                 missing_bytes -= file.size_bytes
         if numbers and missing_bytes <= 0 and confirm_leader():
             store.bodies.give_up(numbers)
-            self._on_note(Note("removed outdated body files to receive the leader's snapshot"))
+            self._node.note("removed outdated body files to receive the leader's snapshot")
 
     def snapshot_started(self, expected_bytes: int) -> int:
         """Set aside space for a snapshot that this node writes. Return its maximum size."""

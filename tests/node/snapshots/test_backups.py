@@ -59,7 +59,7 @@ def test_failed_snapshot_is_reported():
     cluster = filled()
     cluster.disks[2].is_full = True
     notes = []
-    cluster[2].compaction._on_note = notes.append
+    cluster[2].observer.message_logged = notes.append
     asked = Asked(cluster, 2)
     cluster.run(1_000, lambda: bool(asked.answers))
     [(snapshot, problem)] = asked.answers

@@ -196,7 +196,7 @@ def _read_without_session(original: Any) -> Any:
 @mutant("expiry by local clock", Node, "_process")
 def _expiry_by_local_clock(original: Any) -> Any:
     def process(self: Node, ready: Ready) -> None:
-        now_ms = max(int(self._environment.wall_s() * 1000), self.machine.now_ms)
+        now_ms = max(int(self.environment.wall_s() * 1000), self.machine.now_ms)
         ready.apply = [
             msgspec.structs.replace(entry, time_ms=max(entry.time_ms, now_ms))
             for entry in ready.apply

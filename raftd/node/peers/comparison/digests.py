@@ -14,7 +14,6 @@ from functools import partial
 
 from raftd.jobs.snapshot.hashes import compute_digest
 from raftd.limits import TICK_MS
-from raftd.node.environment import Compute
 from raftd.node.leader.proposals import try_propose
 from raftd.node.state import NodeState
 from raftd.wire.peer import StateReport
@@ -40,24 +39,15 @@ class _Request:
 class Digests:
     """This node's digests, and its request for a comparison.
 
-    `on_change` is called when the peers need a new report. `run_guarded(f, *args)` calls f and
-    stops the node if f raises.
+    `on_change` is called when the peers need a new report.
     """
 
-    def __init__(
-        self,
-        node: NodeState,
-        compute: Compute,
-        run_guarded: Callable[..., None],
-        on_change: Callable[[], None],
-    ) -> None:
+    def __init__(self, node: NodeState, on_change: Callable[[], None]) -> None:
         #: The newest digests by log index.
         self.by_index: dict[int, bytes] = {}
         #: The log time of the next digest, or 0.
         self.due_ms = 0
         self._node = node
-        self._compute = compute
-        self._run_guarded = run_guarded
         self._on_change = on_change
         self._request: _Request | None = None
 
@@ -89,8 +79,8 @@ class Digests:
         self.due_ms = 0
         if not node.is_hashing and not node.store.snapshots.is_writing:
             node.is_hashing = True
-            done = partial(self._run_guarded, self._computed, self.by_index, machine.applied_index)
-            self._compute(partial(compute_digest, machine), done)
+            done = partial(node.run_guarded, self._computed, self.by_index, machine.applied_index)
+            node.environment.compute(partial(compute_digest, machine), done)
         self._on_change()
 
     def _computed(self, by_index: dict[int, bytes], index: int, digest: bytes | None) -> None:

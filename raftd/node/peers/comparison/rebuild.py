@@ -13,7 +13,6 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
-from raftd.common.note import Note
 from raftd.node.peers.comparison.verdict import StateVerdict
 from raftd.node.snapshots.compaction import Compaction
 from raftd.node.state import NodeState
@@ -26,30 +25,20 @@ _RETRY_TICKS = 1_000
 
 
 class Rebuild:
-    """The rebuild of this node and, while it is the leader, of its followers.
-
-    `run_guarded(f, *args)` calls f and stops the node if f raises.
-    """
+    """The rebuild of this node and, while it is the leader, of its followers."""
 
     def __init__(
-        self,
-        node: NodeState,
-        compaction: Compaction,
-        disconnect_clients: Callable[[], None],
-        run_guarded: Callable[..., None],
-        on_note: Callable[[Note], None],
+        self, node: NodeState, compaction: Compaction, disconnect_clients: Callable[[], None]
     ) -> None:
         #: Number of times that this process has found that its state has diverged.
         self.count = 0
         self._node = node
         self._compaction = compaction
         self._disconnect_clients = disconnect_clients
-        self._run_guarded = run_guarded
-        self._on_note = on_note
         self._keep_tick: float = 0 if node.is_diverged else inf
         self._is_rebuilding = node.is_diverged
         if node.is_diverged:
-            on_note(Note(DIVERGED, is_warning=True))
+            node.note(DIVERGED, is_warning=True)
 
     def start(self, verdict: StateVerdict) -> None:
         """Stop using the state, which differs from that of a majority."""
@@ -62,11 +51,11 @@ class Rebuild:
             f"{format_nodes(verdict.majority)}: it serves no clients until it has been rebuilt "
             "(see `raftd docs repairs states`)"
         )
-        self._on_note(Note(text, is_warning=True))
+        self._node.note(text, is_warning=True)
         self._disconnect_clients()
         # If the snapshot fails, the previous one and the log are kept.
         take_snapshot = partial(self._compaction.backup, index, lambda *_: self._keep())
-        node.store.update_identity(partial(self._run_guarded, take_snapshot), diverged_index=index)
+        node.store.update_identity(partial(node.run_guarded, take_snapshot), diverged_index=index)
 
     def poll(self) -> None:
         """Continue the rebuild of this node. Call this several times per second."""
@@ -74,11 +63,11 @@ class Rebuild:
             self._keep()
         if self._is_rebuilding and not self._node.raft.diverged_index:
             self._is_rebuilding = False
-            self._on_note(Note("the state has been rebuilt: this node serves clients again"))
+            self._node.note("the state has been rebuilt: this node serves clients again")
 
     def _keep(self) -> None:
         self._keep_tick = inf
-        self._node.store.keep_copy(partial(self._run_guarded, self._kept))
+        self._node.store.keep_copy(partial(self._node.run_guarded, self._kept))
 
     def _kept(self, result: str | OSError) -> None:
         if isinstance(result, OSError):
@@ -87,7 +76,7 @@ class Rebuild:
         else:
             self._node.is_keeping_copy = False
             text = f"kept the diverged state in {result}; remove it when you no longer need it"
-        self._on_note(Note(text, is_warning=True))
+        self._node.note(text, is_warning=True)
 
     def peer_reported(self, peer: int, diverged_index: int) -> None:
         """Send a snapshot to `peer` if this node is the leader and `diverged_index` is not 0."""

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.common.note import Note
 from raftd.jobs.snapshot.hashes import is_comparable, summarize
 from raftd.limits import TICK_MS
-from raftd.node.environment import Compute, Transport
 from raftd.node.peers.comparison.digests import Digests
 from raftd.node.peers.comparison.verdict import StateVerdict, find_verdict
 from raftd.node.peers.feature_levels import FeatureLevels
@@ -33,20 +31,9 @@ _DISPUTE_TICKS = 3 * INTERVAL_MS // TICK_MS
 
 
 class StateComparison:
-    """The comparison of this node's state with the states of its peers.
+    """The comparison of this node's state with the states of its peers."""
 
-    `run_guarded(f, *args)` calls f and stops the node if f raises.
-    """
-
-    def __init__(
-        self,
-        node: NodeState,
-        transport: Transport,
-        levels: FeatureLevels,
-        compute: Compute,
-        run_guarded: Callable[..., None],
-        on_note: Callable[[Note], None],
-    ) -> None:
+    def __init__(self, node: NodeState, levels: FeatureLevels) -> None:
         #: Called when this node's state differs from that of a majority.
         self.on_divergence: Callable[[StateVerdict], None] = lambda verdict: None
         #: `record` must be called before an entry with this log time or a later one is applied.
@@ -54,10 +41,8 @@ class StateComparison:
         #: The peers whose state differs from this node's while no majority agrees.
         self.disputed: frozenset[int] = frozenset()
         self._node = node
-        self._transport = transport
         self._levels = levels
-        self._on_note = on_note
-        self._digests = Digests(node, compute, run_guarded, self._digests_changed)
+        self._digests = Digests(node, self._digests_changed)
         self._summaries: dict[int, bytes] = {}
         #: The last report of each peer, and the tick at which it arrived.
         self._reports: dict[int, tuple[StateReport, int]] = {}
@@ -174,7 +159,7 @@ class StateComparison:
         )
         for peer in raft.peers:
             if self._levels.find(peer) >= COMPARISON_LEVEL:
-                self._transport.send(peer, report)
+                self._node.transport.send(peer, report)
 
     # -- verdicts -----------------------------------------------------------------------------
 
@@ -219,7 +204,7 @@ class StateComparison:
         if tick - self._undisputed_tick < _DISPUTE_TICKS:
             self.disputed = frozenset()
             if was_disputed:
-                self._on_note(Note("the state is no longer disputed"))
+                self._node.note("the state is no longer disputed")
             return
         self.disputed = frozenset().union(*(each.differing for each in disputes))
         if not was_disputed:
@@ -228,4 +213,4 @@ class StateComparison:
                 f"{format_nodes({self._node.config.node, *self.disputed})}, and no majority "
                 "agrees. Nothing is discarded (see `raftd docs repairs states`)"
             )
-            self._on_note(Note(text, is_warning=True))
+            self._node.note(text, is_warning=True)
