@@ -155,7 +155,9 @@ class Events:
         status: Any = self._node.status()
         role = RoleEvent(status["node"], status["role"], status["term"], status["leader"], "")
         listener.send("role", role)
-        if after is not None and recent.may_have_gap_after(after):
+        if after is None:  # the connection can be lost before the first job event
+            listener.stream.write(b"id: %d.%d\n\n" % recent.last_event_id)
+        elif recent.may_have_gap_after(after):
             listener.send_gap(recent.first_complete_entry)
         self.resume(listener)
 

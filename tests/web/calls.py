@@ -62,7 +62,7 @@ class FakeStream:
                 for line in part.splitlines()
                 if ": " in line and not line.startswith("retry")
             )
-            if fields:
+            if "event" in fields:
                 events.append(
                     (fields.get("id", ""), fields["event"], msgspec.json.decode(fields["data"]))
                 )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from raftd.common.note import Note
@@ -95,6 +97,19 @@ def test_stream_resumes_at_another_node_by_event_id():
     by_parameter = second.listen(f"/events?last_event_id={events[1][2]}")
     cluster.run(50)
     assert jobs(by_parameter) == events[2:]
+
+
+@pytest.mark.parametrize("earlier", [(), (b"earlier",)])
+def test_stream_that_ends_before_its_first_event_can_be_resumed(earlier):
+    cluster = started()
+    put(cluster, *earlier)
+    stream = Listener(cluster, follower(cluster)).listen("/events?kind=job")
+    (id,) = re.findall(r"^id: (.*)", stream.written.decode(), re.MULTILINE)
+    put(cluster, b"missed")
+    resumed = Listener(cluster, cluster.leader).listen("/events?kind=job", **{"Last-Event-ID": id})
+    cluster.run(50)
+    ((_, event, data),) = resumed.take_events()
+    assert (event, data["job"]) == ("job", len(earlier) + 1)
 
 
 def test_lagging_node_does_not_repeat_events():

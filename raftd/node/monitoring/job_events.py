@@ -24,7 +24,7 @@ from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 RECENT_EVENTS = 65_536
 
 EventId = tuple[int, int]
-_MAX_NUMBER = 1 << 62  # greater than the number of any event in an entry
+_MAX_NUMBER = 999_999_999  # greater than the number of any event in an entry, and valid in an id
 _DELAYED, _RESERVED, _DELETED = JobState.DELAYED, JobState.RESERVED, JobEventKind.DELETED
 _PUT, _RESERVED_EVENT = JobEventKind.PUT, JobEventKind.RESERVED
 
@@ -170,6 +170,11 @@ class JobEventBuffer:
         """The (entry, number) of the latest event that is no longer available."""
         begin = self.begin
         return self._read(begin - 1).event_id if begin > self._begin else self._last_unrecorded
+
+    @property
+    def last_event_id(self) -> EventId:
+        """The id after which the next event follows."""
+        return self[self.end - 1].event_id if self.begin < self.end else self._last_unavailable
 
     @property
     def begin(self) -> int:
