@@ -246,6 +246,7 @@ class Topics:
             return _as_message(jobs[0].body)
 
     def _begin(self, call: HttpRequest, pool: SessionPool | None = None) -> _TopicExchange:
+        call.stopping_body = _FAILURE_BODY
         return _TopicExchange(self.node, self.clock, call, TOPIC_TIMEOUT_S, pool=pool)
 
 

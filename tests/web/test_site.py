@@ -230,3 +230,15 @@ def test_json_body_is_parsed_regardless_of_its_content_coding(coding, body, stat
 
 def test_event_stream_disables_the_buffering_of_proxies(http):
     assert send(http, "GET /events HTTP/1.1", "Host: a")[1]["X-Accel-Buffering"] == "no"
+
+
+def test_request_for_a_topic_gets_the_failure_of_its_api_when_the_node_stops():
+    listeners = Listeners(3, has_leader=False)
+    http, clock = listeners.http(), listeners.cluster.scheduler
+    topics = Topics(http.site.node, clock, listeners.context[1], False, lambda leader: None)
+    http.site.handler = topics.handles
+    connection = http.connect()
+    assert not connection.send(b"GET /message/t HTTP/1.1\r\nHost: a\r\n\r\n", 10)
+    http.site.stop()
+    head, _, body = connection.wait(10).partition(b"\r\n\r\n")
+    assert (head.split()[1], json.loads(body)) == (b"503", {"success": False})

@@ -59,6 +59,9 @@ _HTTP_1_1 = b"HTTP/1.1"
 class HttpRequest:
     """A request. `parts` are the percent-decoded path segments."""
 
+    #: The body of the 503 when the node stops, for an API that does not use problem documents.
+    stopping_body: object = None
+
     def __init__(
         self, channel: SiteConnection, method: bytes, target: bytes, headers: Headers, body: bytes
     ) -> None:
@@ -575,8 +578,10 @@ class Site(ServerFactory):
         """Reply to all pending requests with a `stopping` error."""
         for channel in list(self.channels):
             self.limiter.forget(channel)
-            if channel.call is not None:
-                channel.call.problem("stopping")
+            if (call := channel.call) is not None and call.stopping_body is not None:
+                call.reply_json(503, call.stopping_body)
+            elif call is not None:
+                call.problem("stopping")
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
         host = getattr(addr, "host", None)
