@@ -34,7 +34,7 @@ from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES
 from raftd.moving.beanstalkd import Beanstalkd, Fields
 from raftd.moving.checkpoint import (
     BATCH_BYTES,
-    CHECKPOINT_TUBE_PREFIX,
+    CHECKPOINT_TUBE,
     Checkpoint,
     find_checkpoints,
     pause_tube,
@@ -149,7 +149,7 @@ class BeanstalkdImport:
 
     def _read_tubes(self) -> dict[str, Fields]:
         tubes = self._source.tubes().items()
-        return {name: tube for name, tube in tubes if not name.startswith(CHECKPOINT_TUBE_PREFIX)}
+        return {name: tube for name, tube in tubes if not CHECKPOINT_TUBE.fullmatch(name)}
 
     def _warn_of_source(self) -> None:
         if int(self._stats["current-workers"]):

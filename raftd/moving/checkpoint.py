@@ -5,6 +5,7 @@ Its body is a note in which the import describes its progress. The first checkpo
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterable
 from functools import partial
@@ -23,6 +24,8 @@ from raftd.schema import replies as r
 from raftd.schema.operations import NewJob, Put
 
 CHECKPOINT_TUBE_PREFIX = "import;"
+#: The tubes of the checkpoints and markers of imports. Other names with the prefix are ordinary.
+CHECKPOINT_TUBE = re.compile(CHECKPOINT_TUBE_PREFIX + "(beanstalkd;.*|[0-9a-f]{24})")
 #: Limits of a batch, which is one command: it must not delay other clients for long. A single job
 #: may exceed the size.
 BATCH_JOBS = 400

@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from raftd.client.blocking import Client
 from raftd.client.results import JobInfo, Stats
 from raftd.errors import CommandRefused
-from raftd.moving.checkpoint import CHECKPOINT_TUBE_PREFIX
+from raftd.moving.checkpoint import CHECKPOINT_TUBE
 from raftd.moving.file_format import MAX_TIME_S, JobLine, TubeLine
 from raftd.moving.tally import MoveTally
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
@@ -49,7 +49,7 @@ def _select_tubes(client: Client, patterns: Sequence[str], tally: MoveTally) -> 
     for stats in client.tubes():
         matching = {pattern for pattern in patterns if fnmatchcase(stats.tube, pattern)}
         unused -= matching
-        if (patterns and not matching) or stats.tube.startswith(CHECKPOINT_TUBE_PREFIX):
+        if (patterns and not matching) or CHECKPOINT_TUBE.fullmatch(stats.tube):
             continue
         if not stats.tube.startswith(RESULT_TUBE_PREFIX):
             tubes.append(stats)

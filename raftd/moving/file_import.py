@@ -18,19 +18,13 @@ from raftd.client.errors import Refused
 from raftd.common.exit_signals import delay_signals
 from raftd.common.textfile import TextFileError, read_lines
 from raftd.errors import CommandRefused, RaftdError
-from raftd.moving.checkpoint import (
-    BATCH_BYTES,
-    CHECKPOINT_TUBE_PREFIX,
-    Checkpoint,
-    pause_tube,
-    to_put,
-)
+from raftd.moving.checkpoint import BATCH_BYTES, CHECKPOINT_TUBE, Checkpoint, pause_tube, to_put
 from raftd.moving.file_format import MAX_LINE_BYTES, JobLine, TubeLine, decode_line
 from raftd.moving.tally import MoveTally, describe_count
 from raftd.wire.policy_document import PolicyDocument
 from raftd.wire.validation import MAX_POLICIES_PER_OPERATION
 
-_DIGEST_BYTES = 12
+_DIGEST_BYTES = 12  # see CHECKPOINT_TUBE
 
 
 class FileImport:
@@ -103,8 +97,8 @@ class FileImport:
         return digest.hexdigest()
 
     def _find_problem(self, line: TubeLine | JobLine, max_job_bytes: int) -> str:
-        if line.tube.startswith(CHECKPOINT_TUBE_PREFIX):
-            return f"tube: names that start with {CHECKPOINT_TUBE_PREFIX!r} are reserved"
+        if CHECKPOINT_TUBE.fullmatch(line.tube):
+            return f"tube: the name {line.tube!r} is reserved for the checkpoints of imports"
         if isinstance(line, TubeLine):
             is_conflict = self._tubes.get(line.tube, line) != line
             return f"an earlier line has other settings for {line.tube!r}" if is_conflict else ""

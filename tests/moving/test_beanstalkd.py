@@ -412,3 +412,13 @@ def add_users(cluster, directory):
         result = run(*command, "--url", url)
         assert result.returncode == 0, result.stderr
     return base, f"{base}&token={directory}/reader"
+
+
+def test_tube_with_the_prefix_of_checkpoints_is_moved_like_any_other(raftd, queue, source):
+    source.put(b"row", tube="import;users")
+    raftd(f"import {source.url}")
+    assert source.count() == 0
+    raftd("export --out jobs.jsonl")
+    raftd("import jobs.jsonl")
+    assert bodies(queue, "import;users") == [b"row", b"row"]
+    assert len(raftd("export").stdout.splitlines()) == 2  # the checkpoint is omitted

@@ -163,7 +163,7 @@ def test_a_file_from_an_editor_is_imported(raftd, queue, encoding):
         ('{"tube": "mail"}', "exactly one of body"),
         ('{"tube": "mail", "body": "", "pri": 1}', "unknown field `pri`"),
         ('{"tube": "no spaces", "body": ""}', "tube: must be"),
-        ('{"tube": "import;x", "body": ""}', "reserved"),
+        ('{"tube": "import;beanstalkd;x", "body": ""}', "reserved"),
         ('{"tube": "mail", "base64": "?"}', "base64"),
         ('{"tube": "mail", "body": "", "buried": true, "delay_s": 1}', "a buried job cannot"),
         ('{"tube": "mail", "body": "", "run_at": "2030-01-01T00:00:00"}', "timezone"),
