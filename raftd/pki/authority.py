@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
@@ -243,13 +243,20 @@ def update_revocation_list(
 ) -> None:
     """Merge the authority's lists in crl.pem into a new one that also has `certificates`.
 
-    The lists of other authorities follow it. Raises RaftdError.
+    The lists of other authorities follow it. Concurrent updates take turns. Raises RaftdError.
     """
-    lists, issuer = read_revocation_lists(directory), authority.certificate.subject
-    previous = [entry for crl in lists if crl.issuer == issuer for entry in crl]
-    own = create_revocation_list(authority, certificates, previous)
-    others = [crl.public_bytes(Encoding.PEM) for crl in lists if crl.issuer != issuer]
-    write(directory / "crl.pem", b"".join([own, *others]))
+    with ExitStack() as stack:
+        with suppress(ImportError, OSError):  # Windows and some file systems have no such locks
+            import fcntl
+
+            descriptor = os.open(directory, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        lists, issuer = read_revocation_lists(directory), authority.certificate.subject
+        previous = [entry for crl in lists if crl.issuer == issuer for entry in crl]
+        own = create_revocation_list(authority, certificates, previous)
+        others = [crl.public_bytes(Encoding.PEM) for crl in lists if crl.issuer != issuer]
+        write(directory / "crl.pem", b"".join([own, *others]))
 
 
 def has_signed(authority: CertifiedKey, certificate: x509.Certificate) -> bool:

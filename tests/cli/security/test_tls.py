@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import re
 import shlex
 import shutil
@@ -19,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from raftd.cli.main import main
 from raftd.cli.security.client_files import read_authority
 from raftd.client.tls import parse_tls_files
+from raftd.pki import authority as pki_authority
 from raftd.pki.authority import (
     CertifiedKey,
     create_revocation_list,
@@ -511,3 +514,20 @@ def test_renew_leaves_the_file_of_an_unchanged_key_alone(directory):
     key.chmod(0o640)
     assert run_tls("renew -c c.yaml").exit_code == 0
     assert key.stat().st_mode & 0o777 == 0o640
+
+
+@pytest.mark.parametrize("step", ["read_crls", "write"])
+def test_revoke_excludes_other_updates_of_the_list(directory, monkeypatch, step):
+    def check_lock(*arguments):
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        return original(*arguments)
+
+    run_tls("init -c c.yaml")
+    original, descriptor = getattr(pki_authority, step), os.open("tls", os.O_RDONLY)
+    monkeypatch.setattr(pki_authority, step, check_lock)
+    try:
+        assert run_tls("revoke tls/operator.pem -c c.yaml").exit_code == 0
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    finally:
+        os.close(descriptor)
