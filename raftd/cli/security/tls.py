@@ -23,6 +23,8 @@ from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 
 if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
+
     from raftd.config import Config, Tls
     from raftd.pki.authority import CertifiedKey
     from raftd.pki.certificate_loader import Certificates
@@ -282,8 +284,12 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
 
     directory = _find_directory(directory, config)
     authority = read_authority(directory)
-    to_revoke = [read_certificates(path)[0] for path in certificates]
-    for path, certificate in zip(certificates, to_revoke, strict=True):
+    to_revoke: dict[Certificate, Path] = {}
+    for path in certificates:
+        first, *others = read_certificates(path)
+        issuers = {each.issuer for each in (first, *others)}
+        to_revoke |= {first: path} | {each: path for each in others if each.subject not in issuers}
+    for certificate, path in to_revoke.items():
         if certificate == authority.certificate:
             raise CommandRefused(f"cannot revoke the CA certificate {path}. Nothing was changed")
         if not has_signed(authority, certificate):

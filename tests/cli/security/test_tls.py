@@ -531,3 +531,13 @@ def test_revoke_excludes_other_updates_of_the_list(directory, monkeypatch, step)
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     finally:
         os.close(descriptor)
+
+
+def test_revoke_takes_all_certificates_of_a_file_except_their_authorities(directory):
+    run_tls("init -c c.yaml")
+    for name in ("ca", "node-1", "ca"):
+        append(directory / "tls/operator.pem", (directory / f"tls/{name}.pem").read_bytes())
+    assert run_tls("revoke tls/operator.pem -c c.yaml").exit_code == 0
+    operator, _, node, _ = read_certificates("tls/operator.pem")
+    revoked = {entry.serial_number for entry in read_crls("tls/crl.pem")[0]}
+    assert revoked == {operator.serial_number, node.serial_number}
