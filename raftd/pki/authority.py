@@ -53,6 +53,10 @@ class CertifiedKey(NamedTuple):
 
     @property
     def key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        """The identifier in the certificate, which other tools derive in other ways."""
+        with suppress(x509.ExtensionNotFound):
+            own = self.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
+            return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own.value)
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
 
     @property

@@ -541,3 +541,14 @@ def test_revoke_takes_all_certificates_of_a_file_except_their_authorities(direct
     operator, _, node, _ = read_certificates("tls/operator.pem")
     revoked = {entry.serial_number for entry in read_crls("tls/crl.pem")[0]}
     assert revoked == {operator.serial_number, node.serial_number}
+
+
+def test_authority_with_another_kind_of_key_identifier_issues_valid_files(directory):
+    (directory / "c.yaml").write_text(CONFIG + TLS)
+    run_tls("init -c c.yaml")
+    own = read_authority(directory / "tls")
+    save(directory / "tls", "ca", reissue(own, own, x509.SubjectKeyIdentifier(b"12345678")))
+    run_tls("renew -c c.yaml")
+    run_tls("revoke tls/operator.pem -c c.yaml")
+    result = run_tls("check -c c.yaml")
+    assert result.exit_code == 0, result.output
