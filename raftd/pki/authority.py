@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
@@ -280,23 +281,25 @@ def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def reusable_key(directory: Path, name: str) -> ec.EllipticCurvePrivateKey | None:
-    """Return the key in `name.key` if it can be reused, otherwise None.
-
-    A key whose certificate has been revoked cannot be reused, because it may have been stolen.
-    The same applies if its authority is no longer in ca.pem, because the revocations of that
-    authority are unknown. Raises RaftdError.
-    """
+    """Return the key in `name.key` if it exists and is trusted, or None. Raises RaftdError."""
     path = directory / f"{name}.key"
-    if not path.exists():
-        return None
-    key = read_key(path)
-    public_key, revocations = key.public_key(), Revocations(read_revocation_lists(directory))
+    key = read_key(path) if path.exists() else None
+    return key if key is not None and is_trusted(directory, key.public_key()) else None
+
+
+def is_trusted(directory: Path, public_key: PublicKeyTypes) -> bool:
+    """Return whether certificates with this key are still valid.
+
+    They are not if one has been revoked, because the key may have been stolen. The same applies if
+    their authority is no longer in ca.pem, because its revocations are unknown. Raises RaftdError.
+    """
+    revocations = Revocations(read_revocation_lists(directory))
     known_ids = [identify(certificate) for _, certificate in find_certificates(directory)]
     found = [known for known in known_ids if known.key_hash == key_hash(public_key)]
     if revocations.includes_key(public_key) or revocations.includes_any(found):
-        return None
+        return False
     authorities = {ca.subject.public_bytes() for ca in read_certificates(directory / "ca.pem")}
-    return None if found and authorities.isdisjoint(known.issuer for known in found) else key
+    return not found or any(known.issuer in authorities for known in found)
 
 
 def write(path: Path, data: bytes, is_secret: bool = False) -> None:

@@ -104,13 +104,18 @@ def issue_credentials(
     name = cluster.request(MembersRequest(1), Members).cluster
     ca = Path(cluster.tls.ca) if cluster.tls is not None and cluster.tls.ca else None
     if ca is not None and ca.with_name("ca.key").exists():
-        from raftd.pki.authority import new_client, reusable_key, save
+        from raftd.pki.authority import is_trusted, new_client, reusable_key, save
+        from raftd.pki.pem import read_certificates
 
-        key, records = reusable_key(ca.parent, user), read_audit_log(cluster)
-        if key is not None and ("remove-user", user) in ((each.what, each.to) for each in records):
+        key, old = reusable_key(ca.parent, user), ca.with_name(f"{user}.pem")
+        is_known = key is not None or (
+            old.exists() and is_trusted(ca.parent, read_certificates(old)[0].public_key())
+        )
+        records = read_audit_log(cluster)
+        if is_known and ("remove-user", user) in ((each.what, each.to) for each in records):
             raise CommandRefused(
-                f"{ca.parent / user}.pem may belong to the removed user {user}: run `raftd tls "
-                "revoke` first, or omit --out to use that certificate. Nothing was changed"
+                f"{old} may belong to the removed user {user}: run `raftd tls revoke` first, or "
+                "omit --out to use that certificate. Nothing was changed"
             )
         files = find_certificate_files(out, user)
         signed = new_client(read_authority(ca.parent), name, user, CERTIFICATE_DAYS, key)

@@ -191,6 +191,8 @@ def test_new_user_does_not_get_the_key_of_a_removed_user(tmp_path):
         assert "raftd tls revoke" in run(cluster, "user remove bob").stderr
         add = "user add bob --role monitor --out new"
         assert "may belong to the removed user bob" in run(cluster, add).stderr
+        (cluster.files / "bob.key").unlink()
+        assert "may belong to the removed user bob" in run(cluster, add).stderr
         old = read_certificates(tmp_path / "old/bob.pem")
         update_revocation_list(cluster.files, cluster.authority, old)
         find_url(run(cluster, add))
