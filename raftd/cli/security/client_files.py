@@ -111,8 +111,9 @@ def issue_credentials(
         is_known = key is not None or (
             old.exists() and is_trusted(ca.parent, read_certificates(old)[0].public_key())
         )
-        records = read_audit_log(cluster)
-        if is_known and ("remove-user", user) in ((each.what, each.to) for each in records):
+        actions = (record.what for record in read_audit_log(cluster) if record.to == user)
+        changes = (action for action in actions if action in ("add-user", "remove-user"))
+        if is_known and next(changes, "") == "remove-user":
             raise CommandRefused(
                 f"{old} may belong to the removed user {user}: run `raftd tls revoke` first, or "
                 "omit --out to use that certificate. Nothing was changed"

@@ -197,6 +197,7 @@ def test_new_user_does_not_get_the_key_of_a_removed_user(tmp_path):
         update_revocation_list(cluster.files, cluster.authority, old)
         find_url(run(cluster, add))
         assert read_certificates(tmp_path / "new/bob.pem")[0].public_key() != old[0].public_key()
+        assert "user bob already exists" in run(cluster, "user add bob --out again").stderr
 
 
 def test_token_with_less_than_a_day_left_is_listed_in_hours(cluster):
