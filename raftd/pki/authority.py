@@ -288,7 +288,7 @@ def reusable_key(directory: Path, name: str) -> ec.EllipticCurvePrivateKey | Non
 
 
 def is_trusted(directory: Path, public_key: PublicKeyTypes) -> bool:
-    """Return whether certificates with this key are still valid.
+    """Return whether certificates with this key are still trusted.
 
     They are not if one has been revoked, because the key may have been stolen. The same applies if
     their authority is no longer in ca.pem, because its revocations are unknown. Raises RaftdError.
