@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
@@ -53,6 +54,10 @@ class CertifiedKey(NamedTuple):
 
     @property
     def key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        """The identifier in the certificate, which other tools derive in other ways."""
+        with suppress(x509.ExtensionNotFound):
+            own = self.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
+            return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own.value)
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
 
     @property
@@ -243,13 +248,20 @@ def update_revocation_list(
 ) -> None:
     """Merge the authority's lists in crl.pem into a new one that also has `certificates`.
 
-    The lists of other authorities follow it. Raises RaftdError.
+    The lists of other authorities follow it. Concurrent updates take turns. Raises RaftdError.
     """
-    lists, issuer = read_revocation_lists(directory), authority.certificate.subject
-    previous = [entry for crl in lists if crl.issuer == issuer for entry in crl]
-    own = create_revocation_list(authority, certificates, previous)
-    others = [crl.public_bytes(Encoding.PEM) for crl in lists if crl.issuer != issuer]
-    write(directory / "crl.pem", b"".join([own, *others]))
+    with ExitStack() as stack:
+        with suppress(ImportError, OSError):  # Windows and some file systems have no such locks
+            import fcntl
+
+            descriptor = os.open(directory, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        lists, issuer = read_revocation_lists(directory), authority.certificate.subject
+        previous = [entry for crl in lists if crl.issuer == issuer for entry in crl]
+        own = create_revocation_list(authority, certificates, previous)
+        others = [crl.public_bytes(Encoding.PEM) for crl in lists if crl.issuer != issuer]
+        write(directory / "crl.pem", b"".join([own, *others]))
 
 
 def has_signed(authority: CertifiedKey, certificate: x509.Certificate) -> bool:
@@ -269,23 +281,25 @@ def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def reusable_key(directory: Path, name: str) -> ec.EllipticCurvePrivateKey | None:
-    """Return the key in `name.key` if it can be reused, otherwise None.
-
-    A key whose certificate has been revoked cannot be reused, because it may have been stolen.
-    The same applies if its authority is no longer in ca.pem, because the revocations of that
-    authority are unknown. Raises RaftdError.
-    """
+    """Return the key in `name.key` if it exists and is trusted, or None. Raises RaftdError."""
     path = directory / f"{name}.key"
-    if not path.exists():
-        return None
-    key = read_key(path)
-    public_key, revocations = key.public_key(), Revocations(read_revocation_lists(directory))
+    key = read_key(path) if path.exists() else None
+    return key if key is not None and is_trusted(directory, key.public_key()) else None
+
+
+def is_trusted(directory: Path, public_key: PublicKeyTypes) -> bool:
+    """Return whether certificates with this key are still trusted.
+
+    They are not if one has been revoked, because the key may have been stolen. The same applies if
+    their authority is no longer in ca.pem, because its revocations are unknown. Raises RaftdError.
+    """
+    revocations = Revocations(read_revocation_lists(directory))
     known_ids = [identify(certificate) for _, certificate in find_certificates(directory)]
     found = [known for known in known_ids if known.key_hash == key_hash(public_key)]
     if revocations.includes_key(public_key) or revocations.includes_any(found):
-        return None
+        return False
     authorities = {ca.subject.public_bytes() for ca in read_certificates(directory / "ca.pem")}
-    return None if found and authorities.isdisjoint(known.issuer for known in found) else key
+    return not found or any(known.issuer in authorities for known in found)
 
 
 def write(path: Path, data: bytes, is_secret: bool = False) -> None:
