@@ -115,6 +115,19 @@ def test_rejected_run_of_a_schedule_names_the_memory():
     assert cause in http.request("POST", "/v1/schedules/hourly/run")[1]["detail"]
 
 
+def test_full_queue_returns_the_job_that_has_a_unique_key():
+    listeners, _ = start(LIMIT)
+    client, machine = connect(listeners), listeners.cluster[1].machine
+    put = replace(SMALL_PUT, unique=o.Unique("report"))
+    ((_, first),) = client.submit(put)
+    fill(listeners.line())
+    assert client.submit(put)[0][1] == r.InsertedMany(first.first, 1, True)
+    index = machine.applied_index
+    for unique in (o.Unique("other"), o.Unique("report", replaces=True)):
+        assert type(reject(client, replace(put, unique=unique))) is api.MemoryFull
+    assert machine.applied_index == index
+
+
 def test_gateway_rejects_the_follow_up_of_a_user_who_may_not_work():
     listeners, _ = start(LIMIT)
     root, ann = connect_users(listeners, g.Right.PUT)

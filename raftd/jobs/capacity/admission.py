@@ -39,13 +39,16 @@ def rejects_producers(queue: Queue) -> bool:
 
 
 def is_from_producer(queue: Queue, session: AnySession | None, put: object) -> bool:
-    """Return whether a put is neither started work nor a value.
+    """Return whether a put is neither started work, nor a value, nor a duplicate.
 
     A gateway calls this before the put is in the log, so its `session` may not exist yet.
     """
     claim = None
     if isinstance(put, Put):
-        if put.unique is not None and released_clients.is_value(put):
+        if (unique := put.unique) is not None and (
+            released_clients.is_value(put)
+            or (not unique.replaces and (put.tube, unique.key) in queue.policies.unique)
+        ):
             return queue.level < ADMISSION_LEVEL
         claim = put.is_follow_up
     return not (claim if session is None else is_follow_up(queue, session, claim))
