@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftd import client as api
 from raftd.cli.cluster import status
+from raftd.client.calls import schedules as schedule_calls
 from raftd.client.calls.base import Call
 from raftd.common.passwords import hash_token
 from raftd.lab.sim.cluster import SimCluster
@@ -126,6 +127,13 @@ def test_full_queue_returns_the_job_that_has_a_unique_key():
     for unique in (o.Unique("other"), o.Unique("report", replaces=True)):
         assert type(reject(client, replace(put, unique=unique))) is api.MemoryFull
     assert machine.applied_index == index
+
+
+def test_schedule_is_rejected_like_a_put():
+    listeners, _ = start(LIMIT)
+    fill(listeners.line())
+    call = schedule_calls.set_schedule("hourly", {"tube": "mail", "every_s": 3_600, "body": ""}, 0)
+    assert type(reject(connect(listeners), call.operation)) is api.MemoryFull
 
 
 def test_gateway_rejects_the_follow_up_of_a_user_who_may_not_work():
