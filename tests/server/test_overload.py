@@ -171,6 +171,17 @@ def test_status_names_the_largest_tubes_and_sets_near_the_limit():
     assert row["status"]["largest"][0] == first
 
 
+def test_status_omits_the_disk_limit_if_only_the_reserve_remains():
+    listeners, _ = start(LIMIT)
+    cluster = listeners.cluster
+    connect(listeners).submit(SMALL_PUT)
+    cluster.disks[1].limit_free_space(100 << 20)
+    assert cluster.run(5_000, lambda: cluster[1].machine.space.disk_limit_bytes == 1)
+    text = show_status(listeners)
+    assert "tube mail: 1 job" in text
+    assert "disk limit" not in text
+
+
 def test_status_omits_the_tubes_that_the_user_may_not_read():
     listeners, _ = start(LIMIT)
     root, ann = connect_users(listeners, g.Right.OPERATE)

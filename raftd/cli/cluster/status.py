@@ -338,7 +338,8 @@ def render(results: Results, width: int, concerns: Iterable[str] = ()) -> Render
 
 def _describe_space(status: DetailedStatus) -> Iterator[str]:
     limits = {"memory": status.limit_bytes, "disk": status.disk_limit_bytes}
-    known = [f"{name} limit {format_size(size)}" for name, size in limits.items() if size]
+    # A limit of 0 is unknown, and a disk limit of 1 means that only the reserved space remains.
+    known = [f"{name} limit {format_size(size)}" for name, size in limits.items() if size > 1]
     yield "largest tubes and sets" + (f" ({', '.join(known)}):" if known else ":")
     for holder in status.largest:
         name, item = f"tube {holder.tube}", "job"
