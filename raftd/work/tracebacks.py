@@ -6,6 +6,7 @@ import logging
 from traceback import TracebackException
 from types import FrameType
 
+from raftd.client.errors import describe_error
 from raftd.common.reporting import printable
 
 
@@ -29,7 +30,11 @@ def sanitize_traceback(record: logging.LogRecord) -> bool:
     Formatters use `exc_text` if it is set. Handlers can still read the exception from `exc_info`.
     """
     if record.exc_info and (error := record.exc_info[1]) is not None:
-        report = TracebackException.from_exception(error)
+        try:
+            report = TracebackException.from_exception(error)
+        except Exception:  # the exception's __getattr__ can fail
+            substitute = Exception(describe_error(error))
+            report = TracebackException(Exception, substitute, error.__traceback__)
         pending = [report]
         while pending:
             part = pending.pop()

@@ -11,7 +11,7 @@ from datetime import timedelta
 from functools import wraps
 from numbers import Number, Real
 from operator import index
-from traceback import format_exception
+from traceback import format_exception, format_tb
 from typing import Any, NoReturn, TypeVar, cast
 from uuid import UUID
 
@@ -136,9 +136,12 @@ def traceback(cause: BaseException | str, given: str | None = None) -> str:
     if given is None:
         if not isinstance(cause, BaseException) or cause.__traceback__ is None:
             return ""
+        try:
+            parts = format_exception(cause)
+        except Exception:  # the exception's __getattr__ can fail
+            parts = [*format_tb(cause.__traceback__), describe_error(cause)]
         # A long message must not displace the frames.
-        parts = (part[:MAX_ERROR_LENGTH].removesuffix("\n") for part in format_exception(cause))
-        given = "\n".join(parts)
+        given = "\n".join(part[:MAX_ERROR_LENGTH].removesuffix("\n") for part in parts)
     elif not isinstance(given, str):
         _reject("traceback", "a string", given)
     return describe_error(given)[-MAX_TRACEBACK_LENGTH:]
