@@ -5,10 +5,16 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable
+from math import inf
 from types import FrameType
 
 from raftd.common.exit_signals import STOP_SIGNALS
+
+#: Seconds within which a repeated stop signal is a copy. Programs such as `timeout` signal both a
+#: process and its group.
+_COPY_S = 0.1
 
 _registered: list[int] = []
 _fork_state = threading.local()
@@ -81,12 +87,22 @@ def request_stop(is_repeated: bool) -> None:
         _on_stop_request(signal.SIGTERM)
 
 
-def _handle(on_signal: Callable[[int], object]) -> None:
-    def handler(number: int, frame: FrameType | None) -> None:
-        on_signal(number)
+def make_handler(on_signal: Callable[[int], object]) -> Callable[[int, FrameType | None], None]:
+    """Return a signal handler that calls `on_signal`, except for the copy of a stop signal."""
+    received_s: dict[int, float] = {}
 
+    def handler(number: int, frame: FrameType | None) -> None:
+        now_s = time.monotonic()
+        if number not in STOP_SIGNALS or now_s - received_s.get(number, -inf) >= _COPY_S:
+            received_s[number] = now_s
+            on_signal(number)
+
+    return handler
+
+
+def _handle(on_signal: Callable[[int], object]) -> None:
     for signum in STOP_SIGNALS:
-        signal.signal(signum, handler)
+        signal.signal(signum, make_handler(on_signal))
     if not _registered and hasattr(os, "register_at_fork"):
         os.register_at_fork(
             before=_block_signals, after_in_parent=_restore_mask, after_in_child=_reset_handlers

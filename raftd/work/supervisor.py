@@ -23,7 +23,7 @@ from raftd.work.child_process import (
 )
 from raftd.work.heartbeat import FreezeDetector, Heartbeat
 from raftd.work.options import EXIT_TIMEOUT_S, WorkOptions
-from raftd.work.signals import accept_stop_requests, signal_name
+from raftd.work.signals import accept_stop_requests, make_handler, signal_name
 from raftd.work.stuck_calls import STUCK_STATUS
 
 #: Time in seconds before a failed worker process is restarted.
@@ -104,7 +104,7 @@ class Processes:
         if others := [item.name for item in threading.enumerate()][1:]:
             self._log(f"worker processes do not inherit these threads: {', '.join(others)}")
         for signum in _SIGNALS:
-            former = signal.signal(signum, lambda number, frame: self._signals.put(number))
+            former = signal.signal(signum, make_handler(self._signals.put))
             self._former_handlers[signum] = former or signal.SIG_DFL
         while self._running or self._starts:
             now_s = time.monotonic()

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import logging
+import signal
 import sys
+from unittest.mock import Mock
 
 from raftd.client.calls import arguments
+from raftd.work import signals
 from raftd.work.tracebacks import sanitize_traceback
 
 
@@ -26,3 +29,16 @@ def test_exception_that_cannot_be_formatted_keeps_its_frames():
         assert "raise ResponseError" in text
         assert "ResponseError: down" in text
     assert "\nforged" not in record.exc_text
+
+
+def test_stop_signal_that_is_delivered_twice_counts_once(monkeypatch):
+    handlers, received, clock = {}, [], Mock()
+    monkeypatch.setattr(signals, "signal", Mock(signal=handlers.__setitem__))
+    monkeypatch.setattr(signals, "_registered", [signal.SIGTERM])
+    monkeypatch.setattr(signals, "time", clock, raising=False)
+    signals.handle_stop_signals(lambda number: received.append(clock.monotonic()))
+    term, interrupt = signal.SIGTERM, signal.SIGINT
+    for now_s, number in (0, term), (0.01, term), (0.02, interrupt), (0.5, term):
+        clock.monotonic.return_value = now_s
+        handlers[number](number, None)
+    assert received == [0, 0.02, 0.5]

@@ -119,7 +119,7 @@ def test_second_signal_stops_immediately(function, queue, workers):
     job = queue.put(workers.tube, "wait forever")
     process = workers.start(function, "--grace", "600")
     workers.wait_for("begun wait forever")
-    process.send_signal(signal.SIGTERM)
+    process.send_signal(signal.SIGINT)
     wait_for(lambda: count_workers(queue, workers) == 0, 20, "the worker stops reserving")
     status, log = workers.stop(process)
     assert (status, queue.peek(job).state, queue.peek(job).attempts) == (
@@ -399,7 +399,7 @@ def test_second_signal_kills_a_command_that_ignores_sigterm(queue, workers):
     process = workers.start("--exec", command(*code), "--grace", "600")
     wait_for(lambda: "pid " in workers.notes(), 20, "the command runs")
     pid = int(workers.notes().split()[1])
-    process.send_signal(signal.SIGTERM)
+    process.send_signal(signal.SIGINT)
     wait_for(lambda: count_workers(queue, workers) == 0, 20, "the worker stops reserving")
     assert workers.stop(process)[0] == 128 + signal.SIGTERM
     assert not Path(f"/proc/{pid}").exists() or " Z " in Path(f"/proc/{pid}/stat").read_text()
