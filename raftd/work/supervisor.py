@@ -243,7 +243,18 @@ class Processes:
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         reader, writer = os.pipe()
         child = _Child(writer, lineage, self._options)
-        if pid := os.fork():
+        try:
+            pid = os.fork()
+        except OSError as error:
+            os.close(reader)
+            os.close(writer)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+            if not self._running:  # exiting interrupts no job
+                raise
+            self._log(f"cannot start a worker process: {error}; retrying")
+            self._starts.append((time.monotonic() + _RESTART_DELAY_S, lineage))
+            return
+        if pid:
             self._running[pid] = child
             lineage.append(child)
             os.close(reader)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import sys
 from unittest.mock import Mock
 
+import pytest
+
 from raftd.client.calls import arguments
-from raftd.work import signals
+from raftd.work import signals, supervisor
 from raftd.work.tracebacks import sanitize_traceback
 
 
@@ -42,3 +45,19 @@ def test_stop_signal_that_is_delivered_twice_counts_once(monkeypatch):
         clock.monotonic.return_value = now_s
         handlers[number](number, None)
     assert received == [0, 0.02, 0.5]
+
+
+def test_supervisor_retries_if_a_fork_fails_while_processes_run(monkeypatch, capsys):
+    monkeypatch.setattr(os, "fork", Mock(side_effect=BlockingIOError("too many processes")))
+    processes, lineage = supervisor.Processes(0, Mock(), Mock(concurrency=1)), []
+    processes._running[1] = Mock()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+    try:
+        processes._start(lineage)
+    finally:
+        assert signal.pthread_sigmask(signal.SIG_SETMASK, mask) == mask
+    assert [pending for _, pending in processes._starts] == [lineage]
+    assert "too many processes" in capsys.readouterr().err
+    processes._running.clear()
+    with pytest.raises(BlockingIOError):
+        processes._start(lineage)
