@@ -12,6 +12,7 @@ import pytest
 
 from raftd.client.calls import arguments
 from raftd.work import signals, supervisor
+from raftd.work.commands.runner import CommandRunner
 from raftd.work.tracebacks import sanitize_traceback
 
 
@@ -61,3 +62,12 @@ def test_supervisor_retries_if_a_fork_fails_while_processes_run(monkeypatch, cap
     processes._running.clear()
     with pytest.raises(BlockingIOError):
         processes._start(lineage)
+
+
+def test_commands_have_a_status_although_the_parent_ignored_sigchld():
+    former = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    try:
+        CommandRunner(["false"])
+        assert os.waitstatus_to_exitcode(os.system("exit 3")) == 3
+    finally:
+        signal.signal(signal.SIGCHLD, former)

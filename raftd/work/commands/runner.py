@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import re
+import signal
 import sys
 from asyncio.subprocess import PIPE
 from contextlib import suppress
@@ -39,6 +40,8 @@ class CommandRunner:
     def __init__(self, argv: list[str]) -> None:
         self._argv = argv
         self._guard = Guard()
+        if sys.platform != "win32":  # an inherited SIG_IGN would discard the exit statuses
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
     async def __call__(self, job: AsyncJob) -> bytes | None:
         policy = await read_policy(job._client, job.tube)
