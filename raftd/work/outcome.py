@@ -118,11 +118,19 @@ class Attempt:
         return "the cancellation" if self.job.cancelled else ""
 
     def call(self, function: JobFunction) -> None:
-        try:
-            with _function_context(self.job):
-                self.value = _check_value(function(self.job))
-        except BaseException as error:  # sys.exit() must fail the job, not stop the worker
-            self.error = remove_own_frames(error)
+        with self._function_context(), ProcessSpan(self.job):
+            self.value = _check_value(function(self.job))
+
+    @contextmanager
+    def _function_context(self) -> Iterator[None]:
+        """Record the block's exception at once: contextlib cannot re-raise a frozen dataclass."""
+        previous = current_attempt.set(FunctionAttempt(self.job))
+        with mark_puts(as_follow_ups=True):
+            try:
+                yield
+            except BaseException as error:  # sys.exit() must fail the job, not stop the worker
+                self.error = remove_own_frames(error)
+        current_attempt.reset(previous)
 
     async def call_async(
         self, function: JobFunction, job: AsyncJob, on_stop: Callable[[Attempt], None]
@@ -142,17 +150,15 @@ class Attempt:
         async def call() -> None:
             nonlocal running, has_begun
             has_begun = True
-            try:
+            # The context cannot be restored if the garbage collector closes an abandoned task.
+            with suppress(ValueError), self._function_context():
                 job.on_lost(stop)
                 job.on_cancelled(stop)
                 if job.lost or job.cancelled:
                     await asyncio.sleep(0)  # receive the cancellation before the function begins
-                with _function_context(job):
+                with ProcessSpan(job):
                     self.value = await function(job)
-            except BaseException as error:  # as in `call`
-                self.error = remove_own_frames(error)
-            finally:
-                running = None  # the job's callbacks must not keep a reference cycle
+            running = None  # the job's callbacks must not keep a reference cycle
 
         self.task = asyncio.create_task(call())
         try:
@@ -332,16 +338,6 @@ class Attempt:
         text = describe_error(detail)
         reason = f": {printable(text)}" if text else ""
         return f"job {job.id} in tube {job.tube}: {event}, {self.duration_s:.3f} s{attempt}{reason}"
-
-
-@contextmanager
-def _function_context(job: Any) -> Iterator[None]:
-    previous = current_attempt.set(FunctionAttempt(job))
-    try:
-        with ProcessSpan(job), mark_puts(as_follow_ups=True):
-            yield
-    finally:
-        current_attempt.reset(previous)
 
 
 def _check_value(value: object) -> object:

@@ -6,13 +6,16 @@ import logging
 import os
 import signal
 import sys
+from dataclasses import dataclass
 from unittest.mock import Mock
 
 import pytest
 
 from raftd.client.calls import arguments
+from raftd.testing import make_job
 from raftd.work import signals, supervisor
 from raftd.work.commands.runner import CommandRunner
+from raftd.work.outcome import Attempt
 from raftd.work.tracebacks import sanitize_traceback
 
 
@@ -71,3 +74,18 @@ def test_commands_have_a_status_although_the_parent_ignored_sigchld():
         assert os.waitstatus_to_exitcode(os.system("exit 3")) == 3
     finally:
         signal.signal(signal.SIGCHLD, former)
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    status: int
+
+
+def test_frozen_exception_is_the_error_of_its_attempt():
+    def work(job):
+        raise FrozenError(500)
+
+    attempt = Attempt(make_job())
+    attempt.call(work)
+    assert attempt.error == FrozenError(500)
+    assert attempt.error.__traceback__.tb_frame.f_code is work.__code__
