@@ -16,6 +16,7 @@ from raftd.testing import make_job
 from raftd.work import signals, supervisor
 from raftd.work.commands.runner import CommandRunner
 from raftd.work.outcome import Attempt
+from raftd.work.startup import launch
 from raftd.work.tracebacks import sanitize_traceback
 
 
@@ -89,3 +90,12 @@ def test_frozen_exception_is_the_error_of_its_attempt():
     attempt.call(work)
     assert attempt.error == FrozenError(500)
     assert attempt.error.__traceback__.tb_frame.f_code is work.__code__
+
+
+def test_modules_are_found_after_a_function_changes_directory(monkeypatch, tmp_path):
+    (tmp_path / "imported_late.py").touch()
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    monkeypatch.chdir(tmp_path)
+    find_spec = launch._load_function("importlib.util:find_spec")
+    monkeypatch.chdir(tmp_path.parent)
+    assert find_spec("imported_late") is not None

@@ -8,6 +8,7 @@ import os
 import shlex
 import shutil
 import sys
+from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -180,6 +181,8 @@ def _load_function(name: str) -> Any:
         raise click.UsageError(
             f"invalid function {name!r}: expected MODULE:FUNCTION, such as tasks:send_mail"
         )
+    with suppress(FileNotFoundError):  # the directory can have been removed
+        sys.path.insert(0, os.getcwd())  # for imports after a function has called `os.chdir`
     sys.path.insert(0, "")
     try:
         function = attrgetter(path)(importlib.import_module(module))
