@@ -157,7 +157,8 @@ class Attempt:
                 if job.lost or job.cancelled:
                     await asyncio.sleep(0)  # receive the cancellation before the function begins
                 with ProcessSpan(job):
-                    self.value = await function(job)
+                    value = await function(job)
+                    self.value = _check_value(value) if isinstance(value, Coroutine) else value
             running = None  # the job's callbacks must not keep a reference cycle
 
         self.task = asyncio.create_task(call())
@@ -348,7 +349,8 @@ def _check_value(value: object) -> object:
         return value
     raise TypeError(
         f"the function returned a {type(value).__name__} object that will never be run; "
-        "generators and synchronously wrapped `async def` functions are not supported"
+        "generators and synchronously wrapped `async def` functions are not supported, "
+        "and coroutines must be awaited"
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import signal
@@ -12,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftd.client.calls import arguments
-from raftd.testing import make_job
+from raftd.testing import make_async_job, make_job
 from raftd.work import async_worker, signals, supervisor
 from raftd.work.commands.runner import CommandRunner
 from raftd.work.outcome import Attempt
@@ -114,3 +115,13 @@ def test_exit_without_a_supervisor_is_limited_unless_embedded(is_embedded, exits
     with pytest.raises(SystemExit, match="0"):
         launch.launch(Mock(concurrency=1), {}, None, 1, is_embedded)
     assert scheduled == exits
+
+
+def test_async_function_that_returns_a_coroutine_fails():
+    async def work(job):
+        return asyncio.sleep(0)
+
+    attempt = Attempt(make_async_job())
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        runner.run(attempt.call_async(work, attempt.job, Mock()))
+    assert "coroutine object that will never be run" in str(attempt.error)
