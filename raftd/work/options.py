@@ -17,7 +17,7 @@ log = logging.getLogger("raftd.work")
 #: How long a worker keeps trying to report a result while no node is reachable. The timeout is
 #: generous because the job runs again if its result is never reported.
 REPORT_TIMEOUT_S = 86_400.0
-#: Maximum time in seconds for the remaining tasks, threads and exit handlers of a process.
+#: Maximum time in seconds for the remaining tasks, threads and exit handlers of a child process.
 EXIT_TIMEOUT_S = 10.0
 
 #: A function that processes a `Job`, or an `async def` function that processes an `AsyncJob`.

@@ -14,7 +14,7 @@ import pytest
 
 from raftd.client.calls import arguments
 from raftd.testing import make_async_job, make_job
-from raftd.work import async_worker, signals, supervisor
+from raftd.work import signals, supervisor
 from raftd.work.commands.runner import CommandRunner
 from raftd.work.outcome import Attempt
 from raftd.work.startup import launch
@@ -100,21 +100,6 @@ def test_modules_are_found_after_a_function_changes_directory(monkeypatch, tmp_p
     find_spec = launch._load_function("importlib.util:find_spec")
     monkeypatch.chdir(tmp_path.parent)
     assert find_spec("imported_late") is not None
-
-
-@pytest.mark.parametrize(("is_embedded", "exits"), [(False, [(10, 0)]), (True, [])])
-def test_exit_without_a_supervisor_is_limited_unless_embedded(is_embedded, exits, monkeypatch):
-    async def run(functions):
-        return 0
-
-    scheduled = []
-    monkeypatch.setattr(async_worker, "Tasks", lambda *_: Mock(run=run, has_stuck_calls=False))
-    monkeypatch.setattr(launch, "logging", Mock())
-    monkeypatch.setattr(launch, "_needs_supervisor", lambda *_: False)
-    monkeypatch.setattr(launch, "exit_later", lambda *values: scheduled.append(values))
-    with pytest.raises(SystemExit, match="0"):
-        launch.launch(Mock(concurrency=1), {}, None, 1, is_embedded)
-    assert scheduled == exits
 
 
 def test_async_function_that_returns_a_coroutine_fails():

@@ -96,7 +96,7 @@ def launch(
                 return error.exit_code
 
     if not _needs_supervisor(processes, options, is_embedded):
-        raise SystemExit(_run(options, names, command, None, is_embedded))
+        raise SystemExit(_run(options, names, command, None))
     from raftd.work.supervisor import Processes
 
     raise SystemExit(Processes(processes, run_child, options).run())
@@ -118,11 +118,7 @@ def _needs_supervisor(processes: int, options: WorkOptions, is_embedded: bool) -
 
 
 def _run(
-    options: WorkOptions,
-    names: dict[str, str],
-    command: str | None,
-    child: ChildProcess | None,
-    is_embedded: bool = False,
+    options: WorkOptions, names: dict[str, str], command: str | None, child: ChildProcess | None
 ) -> int:
     argv = _parse_command(command) if command is not None else []
     if child is not None and names:
@@ -146,9 +142,8 @@ def _run(
             exit_now(status)
         if has_stuck_calls:
             exit_later(_STUCK_EXIT_TIMEOUT_S, status)
-        elif not is_embedded:
-            if child is not None:
-                child.spare_subprocesses()  # no attempt is unfinished
+        elif child is not None:
+            child.spare_subprocesses()  # no attempt is unfinished
             exit_later(EXIT_TIMEOUT_S, status)
         return status
 
