@@ -23,7 +23,7 @@ from raftd.work.child_process import (
 )
 from raftd.work.heartbeat import FreezeDetector, Heartbeat
 from raftd.work.options import EXIT_TIMEOUT_S, WorkOptions
-from raftd.work.signals import accept_stop_requests, signal_name
+from raftd.work.signals import accept_stop_requests, make_handler, signal_name
 from raftd.work.stuck_calls import STUCK_STATUS
 
 #: Time in seconds before a failed worker process is restarted.
@@ -104,7 +104,7 @@ class Processes:
         if others := [item.name for item in threading.enumerate()][1:]:
             self._log(f"worker processes do not inherit these threads: {', '.join(others)}")
         for signum in _SIGNALS:
-            former = signal.signal(signum, lambda number, frame: self._signals.put(number))
+            former = signal.signal(signum, make_handler(self._signals.put))
             self._former_handlers[signum] = former or signal.SIG_DFL
         while self._running or self._starts:
             now_s = time.monotonic()
@@ -243,7 +243,18 @@ class Processes:
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         reader, writer = os.pipe()
         child = _Child(writer, lineage, self._options)
-        if pid := os.fork():
+        try:
+            pid = os.fork()
+        except OSError as error:
+            os.close(reader)
+            os.close(writer)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+            if not self._running:  # exiting interrupts no job
+                raise
+            self._log(f"cannot start a worker process: {error}; retrying")
+            self._starts.append((time.monotonic() + _RESTART_DELAY_S, lineage))
+            return
+        if pid:
             self._running[pid] = child
             lineage.append(child)
             os.close(reader)
