@@ -15,7 +15,7 @@ from raftd.common.reporting import describe_jobs
 from raftd.jobs import reservations
 from raftd.jobs.capacity import framework_results
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import StoredBody
+from raftd.jobs.model.job import JobState, StoredBody
 from raftd.jobs.policies import removal
 from raftd.jobs.tracking.departures import Departure
 from raftd.limits import LIMITS
@@ -88,10 +88,13 @@ class SavedState(ABC):
     def _drop_jobs(self, ids: set[int], problem: str, warn: Callable[[str], None]) -> None:
         machine = self.machine
         parents = {machine.workflows.parent_ids.get(id) or 0 for id in ids}
-        machine.close_all_sessions()  # a reserved job cannot be removed
+        machine.close_all_sessions()  # a waiting session must not receive an unblocked job
         for id in sorted(ids):
             if (job := machine.jobs.get(id)) is not None:
-                reservations.dequeue(machine, job)
+                if job.state is JobState.RESERVED:  # over HTTP, or detached
+                    reservations.end_reservation(machine, job)
+                else:
+                    reservations.dequeue(machine, job)
                 removal.discard(machine, job, Departure.DAMAGED)
                 machine.drop_if_unused(job.tube)
         framework_results.store_notices(machine)

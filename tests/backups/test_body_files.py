@@ -14,9 +14,11 @@ from raftd.backups.recover import create_new_cluster
 from raftd.backups.restore import restore
 from raftd.backups.scratch_files import ScratchFiles
 from raftd.common.reporting import describe_jobs
+from raftd.jobs.model.job import JobState
 from raftd.limits import Limits
 from raftd.raft.messages import Entry, EntryKind
 from raftd.schema import commands as c
+from raftd.schema import operations
 from raftd.schema.levels import BODY_FILES_LEVEL
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader
@@ -175,6 +177,21 @@ def test_jobs_of_damaged_and_missing_files_can_be_dropped(data, tmp_path):
     for new in (data, tmp_path / "new"):
         assert read_jobs(new) == {id: JOBS[id] for id in JOBS.keys() - {3, *range(11, 21)}}
         assert invoke("log", "verify", "--data", new).exit_code == 0
+
+
+def test_damaged_job_whose_reservation_outlives_its_session_is_dropped(data):
+    damage(data, 1)
+    reserve = c.SessionRequest(1, 1, 1, [], operations.Reserve(["default"], 2, 0))
+    payloads = [c.OpenGateway(1, 1), c.Batch(1, 1, 1, [c.Attach(1, b"w"), reserve, c.Leave(1)])]
+    entries = [
+        Entry(1, index, NOW, EntryKind.BATCH, c.encode_payload(payload))
+        for index, payload in enumerate(payloads, len(JOBS) + 4)
+    ]
+    write_entries(data / "1", [entries])
+    result = invoke("recover", "--new-cluster", "--drop-damaged-jobs", *node_options(data))
+    assert (result.exit_code, "job 1: these jobs are left out" in result.stderr) == (0, True)
+    assert read_jobs(data) == {id: JOBS[id] for id in JOBS.keys() - {1}}
+    assert load_jobs(data)[2].state is JobState.RESERVED
 
 
 def test_rescue_that_drops_jobs_does_not_replace_the_last_complete_backup(data, tmp_path):
