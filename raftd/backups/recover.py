@@ -161,6 +161,8 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
         segments = SegmentedLog(fs, f"{directory}/log", bytes)
         segments.recover(identity.first_segment, log.meta.base if log.meta is not None else NO_BASE)
         yield f"removed the damaged log tail; a copy is in log/{segments.truncate_tail(tail)}"
+        # The tail may have been a whole segment.
+        identity = msgspec.structs.replace(identity, segment=segments.number)
     vote = VoteFile(fs, directory)
     vote.read()  # load the sequence number that `write` increments
     vote.write(msgspec.structs.replace(identity, uncertain=False))

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 
 import pytest
 from msgspec.structs import replace
 
+from raftd.backups.recover import recover
 from raftd.errors import CorruptionError, DirectoryLocked
 from raftd.raft.messages import Configuration
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.inspect import read_log
 from raftd.storage.snapshots import Meta
-from raftd.storage.vote import LogEnd, VoteFile
-from tests.storage.harness import DATA, Machine, entry
+from raftd.storage.vote import Identity, LogEnd, VoteFile
+from tests.storage.harness import DATA, Machine, entry, new_store
 
 LAST_INDEX = 6
 
@@ -190,3 +192,21 @@ def test_bad_sector_is_not_taken_for_the_end_of_the_log():
     fail_reads(machine, machine.segment(0), find_end(machine, LAST_INDEX) - 1)
     with pytest.raises(OSError, match="bad sector"):
         machine.start()
+
+
+def test_node_starts_after_a_tail_that_is_a_whole_segment_was_accepted(tmp_path):
+    machine, owner = Machine(), Identity(1, "t", (1, 2, 3))
+    machine.store = new_store(machine, RealFileSystem(), str(tmp_path), owner, 1)
+    machine.store.open()
+    machine.write([entry(1)])
+    machine.store.end_segment()
+    machine.write([entry(2)])
+    directory = shutil.copytree(tmp_path, tmp_path / "crashed")
+    machine.store.close(lambda: None)
+    newest = max(directory.glob("log/*"))
+    newest.write_bytes(b"?" * newest.stat().st_size)
+    assert "lifted the voting restriction" in recover(str(directory), accept_tail=True)[-1]
+    store = new_store(machine, RealFileSystem(), str(directory), owner, 2)
+    opened = store.open()
+    store.close(lambda: None)
+    assert (opened.entries, opened.identity.uncertain) == ([entry(1)], False)
