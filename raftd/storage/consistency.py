@@ -40,7 +40,7 @@ def recover_log(
 
     Raises CorruptionError. With `accepts_loss`, the log may end at damage (`RecoveredLog.loss`).
     """
-    if identity.incarnation > 1 and not fs.exists(f"{directory}/log"):
+    if identity.incarnation > 1 and not fs.exists(f"{directory}/log") and not accepts_loss:
         raise CorruptionError(f"{directory}/log is missing. Nothing was changed. {ADVICE}")
     base = snapshot.base
     recovered = log.recover(identity.first_segment, base)

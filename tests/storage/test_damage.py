@@ -210,3 +210,14 @@ def test_node_starts_after_a_tail_that_is_a_whole_segment_was_accepted(tmp_path)
     opened = store.open()
     store.close(lambda: None)
     assert (opened.entries, opened.identity.uncertain) == ([entry(1)], False)
+
+
+def test_snapshot_is_rescued_if_the_log_directory_is_missing():
+    machine = stopped(snapshot_index=4)
+    machine.start()
+    machine.disk.crash()
+    machine.disk.remove_directory(f"{DATA}/log")
+    with pytest.raises(CorruptionError, match="log is missing"):
+        machine.start()
+    log = read_log(machine.disk, DATA, accepts_loss=True)
+    assert (log.last_index, "is missing" in log.loss) == (4, True)
