@@ -78,6 +78,16 @@ def read_padded(read: Callable[[str, int, int], bytes], path: str, offset: int, 
     return bytes(data)
 
 
+def read_around_bad_sectors(fs: FileSystem, path: str, offset: int, size: int) -> bytes:
+    """Like `fs.read_at`, but with zeros for bad sectors, which a checksum then shows as damage."""
+    try:
+        return fs.read_at(path, offset, size)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+    return read_padded(fs.read_at, path, offset, min(size, fs.size(path) - offset))
+
+
 def is_intact(fs: FileSystem, path: str, file: BodyFile) -> bool:
     """Return whether `path` has the content of `file`. Raises OSError if that is not known."""
     if not fs.exists(path) or fs.size(path) != file.size_bytes:

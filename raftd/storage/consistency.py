@@ -44,6 +44,10 @@ def recover_log(
         raise CorruptionError(f"{directory}/log is missing. Nothing was changed. {ADVICE}")
     base = snapshot.base
     recovered = log.recover(identity.first_segment, base)
+    if recovered.read_error is not None:  # R16: the zeros must not pass for the end
+        if not accepts_loss:
+            raise recovered.read_error
+        recovered.add_damage(log.number, str(recovered.read_error))
     _check_end(directory, identity, log, recovered)
     # The log replaces a damaged or missing snapshot if it still has all of its entries.
     needed_index = max(identity.snapshot_index, snapshot.damaged_index)

@@ -19,12 +19,12 @@ from raftd.raft.messages import Configuration, Entry, Snapshot
 from raftd.storage.bodies import BodyFile, body_path, is_intact, is_present
 from raftd.storage.consistency import describe_unknown_end, recover_log
 from raftd.storage.filesystem import FileSystem, FileView, list_by_number
-from raftd.storage.log import SegmentedLog, parse_name
+from raftd.storage.log import SegmentedLog, parse_name, view_segment
 from raftd.storage.log_damage import Damage, Scan, scan_segment
 from raftd.storage.recovered_log import RecoveredLog, Tail
 from raftd.storage.segment_format import read_batches
 from raftd.storage.snapshots import SUFFIX, Meta, SnapshotReader, find_newest, snapshot_path
-from raftd.storage.vote import VOTE_FILES, Identity, VoteFile, decode_slot
+from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
 
 _T = TypeVar("_T")
 _MAX_READS = 5
@@ -60,7 +60,7 @@ class SegmentReport(NamedTuple):
         """Yield the entries that `runs` describe."""
         parsed = parse_name(self.name)
         assert parsed is not None
-        batches = read_batches(FileView(fs, f"{directory}/log/{self.name}"), parsed[1])
+        batches = read_batches(view_segment(fs, f"{directory}/log/{self.name}"), parsed[1])
         return itertools.islice(itertools.chain.from_iterable(batches), self.entry_count)
 
 
@@ -80,14 +80,13 @@ class SnapshotReport(NamedTuple):
 
 def find_identity(fs: FileSystem, directory: str) -> tuple[Identity | None, list[str]]:
     """Return the contents of the vote file, or None, and a list of problems."""
-    problems = []
-    for slot in VOTE_FILES:
-        path = f"{directory}/{slot}"
-        if not fs.exists(path):
-            problems.append(f"{slot} is missing")
-        elif decode_slot(fs.read(path)) is None:
-            problems.append(f"{slot} is damaged")
-    return VoteFile(fs, directory).read(), problems
+    vote = VoteFile(fs, directory)
+    problems = [
+        f"{name} is {'damaged' if fs.exists(f'{directory}/{name}') else 'missing'}"
+        for name, slot in zip(VOTE_FILES, vote.read_slots(), strict=True)
+        if slot is None
+    ]
+    return vote.read(), problems
 
 
 def find_segments(
@@ -127,7 +126,7 @@ def _read_segment(
     """
     previous: Scan | None = None
     for _ in range(_MAX_READS):
-        data = FileView(fs, path)
+        data = view_segment(fs, path)
         runs: list[EntryRun] = []
         scan = scan_segment(data, number, id, chain, is_last, partial(_extend_runs, runs))
         if (

@@ -16,13 +16,14 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import LIMITS, SECTOR_BYTES, Limits
 from raftd.raft.messages import Entry, total_bytes
 from raftd.raft.ready import NO_BASE, Base
-from raftd.storage.bodies import read_padded
+from raftd.storage.bodies import read_around_bad_sectors, read_padded
 from raftd.storage.filesystem import (
     File,
     FileSystem,
@@ -68,6 +69,11 @@ def parse_name(name: str) -> tuple[int, bytes] | None:
         return int(number), bytes.fromhex(rest)
     except ValueError:
         return None
+
+
+def view_segment(fs: FileSystem, path: str) -> FileView:
+    """Return the bytes of a segment for a tool, with zeros for bad sectors."""
+    return FileView(fs, path, read=partial(read_around_bad_sectors, fs))
 
 
 @dataclass
@@ -230,7 +236,9 @@ class SegmentedLog:
             if not (start := scan.next_batch):
                 break
         if is_last and max(read_errors, default=0) > scan.end:
-            raise read_errors[max(read_errors)]  # R16: the zeros must not pass for the end
+            found.read_error = OSError(
+                errno.EIO, read_errors[max(read_errors)].strerror, segment.path
+            )
         if 0 < scan.end < len(data) and not is_last:
             # If only a seal is damaged, the next segment follows the checksum of that seal.
             return scan._replace(chain=encode_batch(segment.id, scan.end, scan.chain, ())[1])
@@ -303,7 +311,7 @@ class SegmentedLog:
         """
         index = recovered.first_index
         for segment in self._segments:
-            for batch in read_batches(FileView(self._fs, segment.path), segment.id):
+            for batch in read_batches(view_segment(self._fs, segment.path), segment.id):
                 for entry in batch:
                     if entry.index == index and entry.term == recovered.term_at(index):
                         yield entry

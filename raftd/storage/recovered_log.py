@@ -49,6 +49,8 @@ class RecoveredLog:
         self.damaged: dict[int, str] = {}
         #: The damage at which the entries end although later ones had been synced, or "".
         self.loss = ""
+        #: A failed read where the last segment seems to end. It may succeed when it is repeated.
+        self.read_error: OSError | None = None
         #: Whether intact entries follow `loss`. They cannot be applied.
         self.has_skipped_entries = False
         #: Whether the end of the log is lost, but all entries that it is known to have had are in

@@ -32,7 +32,14 @@ from raftd.limits import LIMITS, MAX_FRAME_BYTES
 from raftd.raft.messages import Configuration, Snapshot
 from raftd.raft.ready import NO_BASE, Base
 from raftd.schema.levels import Since
-from raftd.storage.bodies import BodyFile, BodyFiles, body_path, is_intact, read_padded
+from raftd.storage.bodies import (
+    BodyFile,
+    BodyFiles,
+    body_path,
+    is_intact,
+    read_around_bad_sectors,
+    read_padded,
+)
 from raftd.storage.disk_worker import Worker, run_operation
 from raftd.storage.file_check import FileCheck
 from raftd.storage.filesystem import FileSystem, list_by_number, remove_if_exists
@@ -126,7 +133,8 @@ class SnapshotReader:
     def __init__(self, fs: FileSystem, path: str, is_cached: bool = True) -> None:
         self._fs = fs
         self._path = path
-        self._read = partial(fs.read_at if is_cached else fs.read_uncached, path)
+        read = partial(read_around_bad_sectors, fs)
+        self._read = partial(read if is_cached else fs.read_uncached, path)
         head = self._read(0, _HEADER.size)
         if len(head) < _HEADER.size:
             self._raise_damaged(0)

@@ -148,12 +148,12 @@ class VoteFile:
     def read(self) -> Identity | None:
         """Return the newest complete record, or None. The files are not changed."""
         newest: Identity | None = None
-        for slot in self._read_slots():
+        for slot in self.read_slots():
             if slot is not None and slot[0] > self._sequence:
                 self._sequence, newest = slot
         return newest
 
-    def _read_slots(self) -> list[tuple[int, Identity] | None]:
+    def read_slots(self) -> list[tuple[int, Identity] | None]:
         """Return both slots. A bad sector counts as damage if the other slot is intact."""
         slots, failure = [], None
         for path in self._paths:
@@ -179,7 +179,7 @@ class VoteFile:
         """
         record = encode_slot(self._sequence, identity)
         is_a_current, is_b_current = (
-            slot == (self._sequence, identity) for slot in self._read_slots()
+            slot == (self._sequence, identity) for slot in self.read_slots()
         )
         if not (is_a_current and is_b_current):
             write_and_sync(self._fs, self._paths[0], 0, record)

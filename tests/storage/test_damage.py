@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.backups.recover import recover
+from raftd.backups.verify import verify_directory
 from raftd.errors import CorruptionError, DirectoryLocked
 from raftd.raft.messages import Configuration
 from raftd.storage.filesystem import RealFileSystem
@@ -221,3 +222,45 @@ def test_snapshot_is_rescued_if_the_log_directory_is_missing():
         machine.start()
     log = read_log(machine.disk, DATA, accepts_loss=True)
     assert (log.last_index, "is missing" in log.loss) == (4, True)
+
+
+@pytest.mark.parametrize("name", ["vote.a", "vote.b"])
+def test_tools_read_a_directory_with_a_bad_sector_in_one_vote_file(name):
+    machine = stopped()
+    fail_reads(machine, f"{DATA}/{name}")
+    assert read_indexes(machine)[-1] == LAST_INDEX
+    assert verify_directory(machine.disk, DATA)[1] == [f"{DATA}: {name} is damaged"]
+
+
+def test_tools_read_a_directory_with_a_bad_sector_in_a_covered_segment():
+    machine = stopped(LAST_INDEX)
+    machine.start()
+    machine.write([entry(LAST_INDEX + 1)])
+    machine.store.close(lambda: None)
+    fail_reads(machine, machine.segment(0))
+    assert read_indexes(machine) == [LAST_INDEX + 1]
+    (problem,) = verify_directory(machine.disk, DATA)[1]
+    assert problem.startswith(machine.segment(0))
+
+
+def test_entries_before_a_bad_sector_in_the_last_segment_are_rescued():
+    machine = Machine()
+    machine.start()
+    machine.write([entry(1)])
+    machine.write([entry(2, data=b"x" * 10_000)])
+    machine.disk.crash()
+    fail_reads(machine, machine.segment(), 9_000)
+    with pytest.raises(OSError, match=machine.segment()):
+        read_log(machine.disk, DATA)
+    log = read_log(machine.disk, DATA, accepts_loss=True)
+    assert (list(log.read_entries()), "bad sector" in log.loss) == ([entry(1)], True)
+
+
+def test_log_from_the_first_entry_replaces_a_snapshot_with_a_bad_sector():
+    machine = stopped(snapshot_index=4)
+    (name,) = machine.disk.names(f"{DATA}/snap")
+    fail_reads(machine, f"{DATA}/snap/{name}")
+    (problem,) = verify_directory(machine.disk, DATA)[1]
+    assert name in problem
+    opened = machine.start()
+    assert (opened.base.index, len(opened.entries)) == (0, LAST_INDEX)
