@@ -166,6 +166,15 @@ def remove_if_exists(fs: FileSystem, path: str) -> None:
         fs.remove(path)
 
 
+def recreate_if_removed(fs: FileSystem, directory: str) -> None:
+    """Create a subdirectory of a running node again, unless its parent is missing too.
+
+    The node can replace the lost files with its state in memory, but only if it does not exit.
+    """
+    if not fs.exists(directory) and fs.exists(os.path.dirname(directory)):
+        fs.make_directory(directory)
+
+
 class RealFile:
     """An operating system file."""
 

@@ -29,6 +29,7 @@ from raftd.storage.filesystem import (
     FileSystem,
     FileView,
     list_by_number,
+    recreate_if_removed,
     remove_if_exists,
     write_and_sync,
 )
@@ -432,6 +433,7 @@ class SegmentedLog:
         def remove() -> None:
             if self._file_number < first_number:
                 self.close()  # a deleted file keeps its space while it is open
+            recreate_if_removed(self._fs, self._directory)
             for name in self._fs.names(self._directory):
                 number = name.partition("-")[0]
                 if number.isdigit() and int(number) < first_number:  # includes saved tails
@@ -511,6 +513,7 @@ class SegmentedLog:
 
     def _create_segment(self, path: str, header: bytes) -> None:
         self.close()
+        recreate_if_removed(self._fs, self._directory)
         self._file = self._fs.open(path)
         self._file.write(0, header)
         self._file.sync()

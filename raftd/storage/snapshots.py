@@ -20,6 +20,7 @@ import errno
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import accumulate, chain
 from typing import Annotated, NamedTuple, NoReturn, Protocol, TypeVar
@@ -42,7 +43,12 @@ from raftd.storage.bodies import (
 )
 from raftd.storage.disk_worker import Worker, run_operation
 from raftd.storage.file_check import FileCheck
-from raftd.storage.filesystem import FileSystem, list_by_number, remove_if_exists
+from raftd.storage.filesystem import (
+    FileSystem,
+    list_by_number,
+    recreate_if_removed,
+    remove_if_exists,
+)
 
 _T = TypeVar("_T")
 
@@ -333,6 +339,8 @@ class Snapshots:
         assert self.newest is None or meta.index >= self.newest.index, "snapshots advance (I9)"
         path = f"{self.directory}/{_TAKEN}"
         self._taken_files = meta.body_files
+        with suppress(OSError):  # the write then fails, and reports the error
+            recreate_if_removed(self._fs, self.directory)
 
         def verify() -> Snapshot:
             snapshot = SnapshotReader(self._fs, path).verify()
@@ -413,6 +421,7 @@ class Snapshots:
         remove_bodies = self._bodies.drop_unused({*files_in_use, *(file.number for file in needed)})
 
         def remove() -> None:
+            recreate_if_removed(self._fs, self.directory)
             for snapshot in older:
                 remove_if_exists(self._fs, self._path(snapshot))
             self._fs.sync_directory(self.directory)

@@ -264,3 +264,24 @@ def test_log_from_the_first_entry_replaces_a_snapshot_with_a_bad_sector():
     assert name in problem
     opened = machine.start()
     assert (opened.base.index, len(opened.entries)) == (0, LAST_INDEX)
+
+
+@pytest.mark.parametrize("has_write", [False, True])
+@pytest.mark.parametrize("name", ["log", "snap"])
+def test_running_store_creates_a_removed_subdirectory_again(tmp_path, name, has_write):
+    machine, owner = Machine(), Identity(1, "t", (1, 2, 3))
+    store = machine.store = new_store(machine, RealFileSystem(), str(tmp_path), owner, 1)
+    store.open()
+    machine.write([entry(1)])
+    shutil.rmtree(tmp_path / name)
+    store.end_segment()
+    if has_write:
+        machine.write([entry(2)])
+        store.snapshots.remove_older((), (), lambda: None)
+    meta = Meta("t", Configuration(b"", (1, 2, 3)), 1, 1, 0)
+    store.snapshots.take(meta, lambda: iter([b"state"]), 1 << 20, lambda *_: None)
+    store.purge(1)
+    store.close(lambda: None)
+    assert machine.failures == []
+    log = read_log(RealFileSystem(), str(tmp_path))
+    assert (log.meta, log.last_index, log.loss) == (meta, 1 + has_write, "")
