@@ -50,7 +50,8 @@ def restore(
     """
     fs = RealFileSystem()
     if not os.path.isfile(path):
-        raise CommandRefused(f"{path} does not exist")
+        problem = "is not a regular file" if os.path.exists(path) else "does not exist"
+        raise CommandRefused(f"{path} {problem}")
     directory = resolve_target(directory)
     if os.path.lexists(directory) and (not os.path.isdir(directory) or os.listdir(directory)):
         raise CommandRefused(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 
@@ -251,3 +252,9 @@ def test_counters_advance_after_a_restore_with_a_clock_in_the_future(restore_at)
     restored, _ = restore_at(NOW_MS + DAY_MS, backup)
     work_for_a_day(backup, NOW_MS)
     assert min(read_counters(restored)) > max(read_counters(backup))
+
+
+def test_restore_explains_that_it_cannot_read_a_pipe(directory):
+    os.mkfifo(directory / "pipe")
+    with pytest.raises(CommandRefused, match="pipe is not a regular file"):
+        restore_backup(directory, "pipe")
