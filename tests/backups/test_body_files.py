@@ -18,7 +18,6 @@ from raftd.jobs.model.job import JobState
 from raftd.limits import Limits
 from raftd.raft.messages import Entry, EntryKind
 from raftd.schema import commands as c
-from raftd.schema import operations
 from raftd.schema.levels import BODY_FILES_LEVEL
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader
@@ -181,8 +180,8 @@ def test_jobs_of_damaged_and_missing_files_can_be_dropped(data, tmp_path):
 
 def test_damaged_job_whose_reservation_outlives_its_session_is_dropped(data):
     damage(data, 1)
-    reserve = c.SessionRequest(1, 1, 1, [], operations.Reserve(["default"], 2, 0))
-    payloads = [c.OpenGateway(1, 1), c.Batch(1, 1, 1, [c.Attach(1, b"w"), reserve, c.Leave(1)])]
+    commands = [c.Reserve(1, 0), c.Reserve(1, 0), c.Leave(1)]
+    payloads = [c.OpenGateway(1, 1), c.Batch(1, 1, 1, commands)]
     entries = [
         Entry(1, index, NOW, EntryKind.BATCH, c.encode_payload(payload))
         for index, payload in enumerate(payloads, len(JOBS) + 4)
