@@ -237,9 +237,8 @@ class SegmentedLog:
             if not (start := scan.next_batch):
                 break
         if is_last and max(read_errors, default=0) > scan.end:
-            found.read_error = OSError(
-                errno.EIO, read_errors[max(read_errors)].strerror, segment.path
-            )
+            found.read_error = read_errors[max(read_errors)]
+            found.read_error.filename = segment.path
         if 0 < scan.end < len(data) and not is_last:
             # If only a seal is damaged, the next segment follows the checksum of that seal.
             return scan._replace(chain=encode_batch(segment.id, scan.end, scan.chain, ())[1])
