@@ -40,10 +40,14 @@ def recover_log(
 
     Raises CorruptionError. With `accepts_loss`, the log may end at damage (`RecoveredLog.loss`).
     """
-    if identity.incarnation > 1 and not fs.exists(f"{directory}/log"):
+    if identity.incarnation > 1 and not fs.exists(f"{directory}/log") and not accepts_loss:
         raise CorruptionError(f"{directory}/log is missing. Nothing was changed. {ADVICE}")
     base = snapshot.base
     recovered = log.recover(identity.first_segment, base)
+    if recovered.read_error is not None:  # R16: the zeros must not pass for the end
+        if not accepts_loss:
+            raise recovered.read_error
+        recovered.add_damage(log.number, str(recovered.read_error))
     _check_end(directory, identity, log, recovered)
     # The log replaces a damaged or missing snapshot if it still has all of its entries.
     needed_index = max(identity.snapshot_index, snapshot.damaged_index)

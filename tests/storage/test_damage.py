@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 
 import pytest
 from msgspec.structs import replace
 
+from raftd.backups.recover import recover
+from raftd.backups.verify import verify_directory
 from raftd.errors import CorruptionError, DirectoryLocked
 from raftd.raft.messages import Configuration
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.inspect import read_log
 from raftd.storage.snapshots import Meta
-from raftd.storage.vote import LogEnd, VoteFile
-from tests.storage.harness import DATA, Machine, entry
+from raftd.storage.vote import Identity, LogEnd, VoteFile
+from tests.storage.harness import DATA, Machine, entry, new_store
 
 LAST_INDEX = 6
 
@@ -190,3 +193,95 @@ def test_bad_sector_is_not_taken_for_the_end_of_the_log():
     fail_reads(machine, machine.segment(0), find_end(machine, LAST_INDEX) - 1)
     with pytest.raises(OSError, match="bad sector"):
         machine.start()
+
+
+def test_node_starts_after_a_tail_that_is_a_whole_segment_was_accepted(tmp_path):
+    machine, owner = Machine(), Identity(1, "t", (1, 2, 3))
+    machine.store = new_store(machine, RealFileSystem(), str(tmp_path), owner, 1)
+    machine.store.open()
+    machine.write([entry(1)])
+    machine.store.end_segment()
+    machine.write([entry(2)])
+    directory = shutil.copytree(tmp_path, tmp_path / "crashed")
+    machine.store.close(lambda: None)
+    newest = max(directory.glob("log/*"))
+    newest.write_bytes(b"?" * newest.stat().st_size)
+    assert "lifted the voting restriction" in recover(str(directory), accept_tail=True)[-1]
+    store = new_store(machine, RealFileSystem(), str(directory), owner, 2)
+    opened = store.open()
+    store.close(lambda: None)
+    assert (opened.entries, opened.identity.uncertain) == ([entry(1)], False)
+
+
+def test_snapshot_is_rescued_if_the_log_directory_is_missing():
+    machine = stopped(snapshot_index=4)
+    machine.start()
+    machine.disk.crash()
+    machine.disk.remove_directory(f"{DATA}/log")
+    with pytest.raises(CorruptionError, match="log is missing"):
+        machine.start()
+    log = read_log(machine.disk, DATA, accepts_loss=True)
+    assert (log.last_index, "is missing" in log.loss) == (4, True)
+
+
+@pytest.mark.parametrize("name", ["vote.a", "vote.b"])
+def test_tools_read_a_directory_with_a_bad_sector_in_one_vote_file(name):
+    machine = stopped()
+    fail_reads(machine, f"{DATA}/{name}")
+    assert read_indexes(machine)[-1] == LAST_INDEX
+    assert verify_directory(machine.disk, DATA)[1] == [f"{DATA}: {name} is damaged"]
+
+
+def test_tools_read_a_directory_with_a_bad_sector_in_a_covered_segment():
+    machine = stopped(LAST_INDEX)
+    machine.start()
+    machine.write([entry(LAST_INDEX + 1)])
+    machine.store.close(lambda: None)
+    fail_reads(machine, machine.segment(0))
+    assert read_indexes(machine) == [LAST_INDEX + 1]
+    (problem,) = verify_directory(machine.disk, DATA)[1]
+    assert problem.startswith(machine.segment(0))
+
+
+def test_entries_before_a_bad_sector_in_the_last_segment_are_rescued():
+    machine = Machine()
+    machine.start()
+    machine.write([entry(1)])
+    machine.write([entry(2, data=b"x" * 10_000)])
+    machine.disk.crash()
+    fail_reads(machine, machine.segment(), 9_000)
+    with pytest.raises(OSError, match=machine.segment()):
+        read_log(machine.disk, DATA)
+    log = read_log(machine.disk, DATA, accepts_loss=True)
+    assert (list(log.read_entries()), "bad sector" in log.loss) == ([entry(1)], True)
+
+
+def test_log_from_the_first_entry_replaces_a_snapshot_with_a_bad_sector():
+    machine = stopped(snapshot_index=4)
+    (name,) = machine.disk.names(f"{DATA}/snap")
+    fail_reads(machine, f"{DATA}/snap/{name}")
+    (problem,) = verify_directory(machine.disk, DATA)[1]
+    assert name in problem
+    opened = machine.start()
+    assert (opened.base.index, len(opened.entries)) == (0, LAST_INDEX)
+
+
+@pytest.mark.parametrize("has_write", [False, True])
+@pytest.mark.parametrize("name", ["log", "snap"])
+def test_running_store_creates_a_removed_subdirectory_again(tmp_path, name, has_write):
+    machine, owner = Machine(), Identity(1, "t", (1, 2, 3))
+    store = machine.store = new_store(machine, RealFileSystem(), str(tmp_path), owner, 1)
+    store.open()
+    machine.write([entry(1)])
+    shutil.rmtree(tmp_path / name)
+    store.end_segment()
+    if has_write:
+        machine.write([entry(2)])
+        store.snapshots.remove_older((), (), lambda: None)
+    meta = Meta("t", Configuration(b"", (1, 2, 3)), 1, 1, 0)
+    store.snapshots.take(meta, lambda: iter([b"state"]), 1 << 20, lambda *_: None)
+    store.purge(1)
+    store.close(lambda: None)
+    assert machine.failures == []
+    log = read_log(RealFileSystem(), str(tmp_path))
+    assert (log.meta, log.last_index, log.loss) == (meta, 1 + has_write, "")
