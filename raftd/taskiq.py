@@ -308,8 +308,9 @@ class _Clients:
         return self._open[key][0]
 
     async def close(self) -> None:
-        """Close the client of the running event loop."""
-        if found := self._open.get((os.getpid(), asyncio.get_running_loop())):
+        """Close the client of the running event loop, unless the caller is a task of its worker."""
+        found = self._open.get((os.getpid(), asyncio.get_running_loop()))
+        if found and _find_attempt() is None:
             await found[1].aclose()
 
     async def _keep_open(self, key: _ClientKey, client: AsyncClient) -> AsyncGenerator[None, None]:

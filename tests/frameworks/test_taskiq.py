@@ -258,6 +258,21 @@ def test_task_is_kept_if_its_event_loop_ends(node_url, raftd):
     wait_for_states(raftd, tube, "ready")
 
 
+def test_task_that_shuts_its_broker_down_runs_once(node_url, raftd):
+    """A task can call a function that was written for a script."""
+    tube, calls = "taskiq-shutdown", []
+    broker = RaftdBroker(node_url, tube=tube).with_result_backend(RaftdResultBackend(node_url))
+
+    @broker.task
+    async def work():
+        calls.append(None)
+        async with broker:
+            pass
+
+    run_worker(broker, [work], lambda: is_empty(raftd, tube))
+    assert len(calls) == 1
+
+
 def test_task_is_buried_if_middleware_cannot_publish(node_url, raftd):
     """Taskiq only logs an exception from `post_save`."""
 
