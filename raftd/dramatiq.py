@@ -306,7 +306,7 @@ class _Message(MessageProxy):
         elif (error := self.attempt.error) is not None:
             text = report_unpublished(self.job.id, error)
             text += f"; the actor raised {self.error}" if self.error else ""
-            if is_temporary(error) and not has_failed:
+            if is_temporary(error) and not has_failed and not self.attempt.retry_id:
                 self.job.fail(text, default_backoff=True, wait=False)
             else:
                 self.job.bury(text, wait=False)

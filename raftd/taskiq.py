@@ -219,7 +219,7 @@ class _Attempt(TaskAttempt):
         self._running.discard(self._job)
         if self.error is not None and self.has_ended:
             text = report_unpublished(self._job.id, self.error)
-            if is_temporary(self.error):
+            if is_temporary(self.error) and not self.retry_id:
                 await self._job.fail(text, default_backoff=True, wait=False)
             else:
                 await self._job.bury(text, wait=False)

@@ -217,6 +217,26 @@ def test_message_is_kept_if_its_retry_finds_no_room(broker, worker, raftd, monke
     assert job.error.endswith("the actor raised ValueError: again")
 
 
+def test_message_is_not_repeated_beside_its_retry(broker, worker, raftd, monkeypatch):
+    monkeypatch.setattr("raftd.client.brokers.follow_ups.ROOM_TIMEOUT_S", 0)
+    calls = []
+
+    def work():
+        calls.append(None)
+        if len(calls) == 1:
+            raise ValueError("again")
+
+    raftd.set_policy("alerts", {"max_jobs": 1})
+    raftd.pause("alerts", 60)
+    dramatiq.actor(print, broker=broker, actor_name="alert", queue_name="alerts").send()
+    use_up_allowance(raftd, "alerts")
+    actor = dramatiq.actor(work, broker=broker, queue_name="alerting", min_backoff=1)
+    actor.send_with_options(on_failure="alert")
+    broker.join("alerting", timeout=WAIT_MS)
+    assert len(calls) == 2
+    assert "TubeFull" in raftd.peek_next("alerting", "buried").error
+
+
 @pytest.mark.parametrize(
     ("callback", "error"), [("missing", "ActorNotFound"), ("work", "TypeError")]
 )

@@ -20,7 +20,7 @@ from taskiq.receiver import Receiver
 from raftd.taskiq import RaftdBroker, RaftdResultBackend
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import SHORT_TIME_LIMIT, url, wait_for_states
-from tests.frameworks.harness import suspend_expiry
+from tests.frameworks.harness import suspend_expiry, use_up_allowance
 
 
 def test_tasks_run_after_their_delay_and_are_acknowledged(node_url, raftd):
@@ -271,6 +271,35 @@ def test_task_that_shuts_its_broker_down_runs_once(node_url, raftd):
 
     run_worker(broker, [work], lambda: is_empty(raftd, tube))
     assert len(calls) == 1
+
+
+def test_task_is_not_repeated_beside_its_retry(node_url, raftd, monkeypatch):
+    monkeypatch.setattr("raftd.client.brokers.follow_ups.ROOM_TIMEOUT_S", 0)
+
+    class Alerting(TaskiqMiddleware):
+        async def post_execute(self, message, result):
+            if result.is_err:
+                await work.kicker().with_labels(queue_name="taskiq-alerts").kiq()
+
+    tube, calls = "taskiq-alerting", []
+    broker = RaftdBroker(node_url, tube=tube).with_middlewares(Alerting(), SimpleRetryMiddleware())
+
+    @broker.task(retry_on_error=True)
+    async def work():
+        calls.append(None)
+        if len(calls) == 1:
+            raise ValueError("again")
+
+    def is_idle():
+        stats = raftd.stats(tube)
+        return not stats.ready + stats.reserved + stats.delayed
+
+    raftd.set_policy("taskiq-alerts", {"max_jobs": 1})
+    raftd.put("taskiq-alerts", "first")
+    use_up_allowance(raftd, "taskiq-alerts")
+    run_worker(broker, [work], is_idle)
+    assert len(calls) == 2
+    assert "TubeFull" in raftd.peek_next(tube, "buried").error
 
 
 def test_task_is_buried_if_middleware_cannot_publish(node_url, raftd):
