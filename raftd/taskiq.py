@@ -163,7 +163,7 @@ class _Attempt(TaskAttempt):
         return is_own and (self.has_ended or _REQUEUE_LABEL in message.labels)
 
     def is_interrupted_by(self, exception: BaseException | None) -> bool:
-        """Return whether a stopping worker has cancelled the task, which then releases the job."""
+        """Return whether a stopping worker has cancelled the task, whose job is then released."""
         is_reserved = self._acknowledged_s == inf
         is_cancelled = isinstance(exception, asyncio.CancelledError)
         return is_reserved and is_cancelled and self._running.is_stopping
@@ -206,6 +206,7 @@ class _Attempt(TaskAttempt):
         """Finish the job of a task that has ended without an acknowledgement."""
         exception = asyncio.CancelledError() if runner.cancelled() else runner.exception()
         if self.is_interrupted_by(exception):
+            self._client._release_if_held(self._job._reservation)  # the client may stay open
             return
         if exception is not None:
             log.error("job %d failed outside of its task", self._job.id, exc_info=exception)

@@ -258,6 +258,29 @@ def test_task_is_kept_if_its_event_loop_ends(node_url, raftd):
     wait_for_states(raftd, tube, "ready")
 
 
+def test_cancelled_task_is_released_if_the_event_loop_outlasts_its_worker(node_url, raftd):
+    tube, started = "taskiq-outlasted", asyncio.Event()
+    broker = RaftdBroker(node_url, tube=tube)
+
+    @broker.task
+    async def work():
+        started.set()
+        await asyncio.Event().wait()
+
+    async def run():
+        async with broker:
+            await work.kiq()
+            messages = broker.listen()
+            callback = asyncio.create_task(Receiver(broker).callback(await anext(messages)))
+            await started.wait()
+            await messages.aclose()
+            callback.cancel()
+            await asyncio.to_thread(wait_for_states, raftd, tube, "ready")
+
+    asyncio.run(run())
+    assert raftd.peek_next(tube).attempts == 0
+
+
 def test_task_that_shuts_its_broker_down_runs_once(node_url, raftd):
     """A task can call a function that was written for a script."""
     tube, calls = "taskiq-shutdown", []
