@@ -20,7 +20,7 @@ from taskiq.receiver import Receiver
 from raftd.taskiq import RaftdBroker, RaftdResultBackend
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import SHORT_TIME_LIMIT, url, wait_for_states
-from tests.frameworks.harness import suspend_expiry
+from tests.frameworks.harness import suspend_expiry, use_up_allowance
 
 
 def test_tasks_run_after_their_delay_and_are_acknowledged(node_url, raftd):
@@ -256,6 +256,73 @@ def test_task_is_kept_if_its_event_loop_ends(node_url, raftd):
     task, _ = asyncio.run(run())
     assert not asyncio.run(task.is_ready())
     wait_for_states(raftd, tube, "ready")
+
+
+def test_cancelled_task_is_released_if_the_event_loop_outlasts_its_worker(node_url, raftd):
+    tube, started = "taskiq-outlasted", asyncio.Event()
+    broker = RaftdBroker(node_url, tube=tube)
+
+    @broker.task
+    async def work():
+        started.set()
+        await asyncio.Event().wait()
+
+    async def run():
+        async with broker:
+            await work.kiq()
+            messages = broker.listen()
+            callback = asyncio.create_task(Receiver(broker).callback(await anext(messages)))
+            await started.wait()
+            await messages.aclose()
+            callback.cancel()
+            await asyncio.to_thread(wait_for_states, raftd, tube, "ready")
+
+    asyncio.run(run())
+    assert raftd.peek_next(tube).attempts == 0
+
+
+def test_task_that_shuts_its_broker_down_runs_once(node_url, raftd):
+    """A task can call a function that was written for a script."""
+    tube, calls = "taskiq-shutdown", []
+    broker = RaftdBroker(node_url, tube=tube).with_result_backend(RaftdResultBackend(node_url))
+
+    @broker.task
+    async def work():
+        calls.append(None)
+        async with broker:
+            pass
+
+    run_worker(broker, [work], lambda: is_empty(raftd, tube))
+    assert len(calls) == 1
+
+
+def test_task_is_not_repeated_beside_its_retry(node_url, raftd, monkeypatch):
+    monkeypatch.setattr("raftd.client.brokers.follow_ups.ROOM_TIMEOUT_S", 0)
+
+    class Alerting(TaskiqMiddleware):
+        async def post_execute(self, message, result):
+            if result.is_err:
+                await work.kicker().with_labels(queue_name="taskiq-alerts").kiq()
+
+    tube, calls = "taskiq-alerting", []
+    broker = RaftdBroker(node_url, tube=tube).with_middlewares(Alerting(), SimpleRetryMiddleware())
+
+    @broker.task(retry_on_error=True)
+    async def work():
+        calls.append(None)
+        if len(calls) == 1:
+            raise ValueError("again")
+
+    def is_idle():
+        stats = raftd.stats(tube)
+        return not stats.ready + stats.reserved + stats.delayed
+
+    raftd.set_policy("taskiq-alerts", {"max_jobs": 1})
+    raftd.put("taskiq-alerts", "first")
+    use_up_allowance(raftd, "taskiq-alerts")
+    run_worker(broker, [work], is_idle)
+    assert len(calls) == 2
+    assert "TubeFull" in raftd.peek_next(tube, "buried").error
 
 
 def test_task_is_buried_if_middleware_cannot_publish(node_url, raftd):
