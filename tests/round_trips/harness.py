@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from raftd.client import AsyncClient, Client
 from raftd.client.drivers.base import Driver
+from raftd.client.drivers.mailbox import Mailbox
 from raftd.lab.sim.cluster import SimCluster
 from raftd.lab.sim.environment.scheduler import US
 from tests.node.harness import follower
@@ -119,6 +120,7 @@ class SimClient(Client):
         Driver.__init__(self, world.url)
         self._world, self._new_queue = world, partial(_Queue, world)
         self._lock, self._consumers, self._thread = threading.RLock(), set(), None
+        self._mailbox = Mailbox(self._lock, lambda: None)
         self._send = world.connect(world.listeners.client(node or world.node), self._received)
         self.core.connected(self._now_s)
         self._tick()
