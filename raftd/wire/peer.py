@@ -30,8 +30,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     `voters` lists the node's configured voters, in ascending order. `level` is the highest feature
     level that the node supports.
 
-    The last three fields are compared with the node's `Position`. They are omitted until the
-    cluster has reached their feature level, because nodes at level 6 reject them.
+    The next three fields are compared with the node's `Position`. `to` is the node that the sender
+    has dialled, or 0. These four are omitted below level 8, because nodes at level 6 reject them.
     """
 
     cluster: str
@@ -44,6 +44,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     started_us: Annotated[int, Since(8)] = 0
     last_index: Annotated[int, Since(8)] = 0
     uncertain: Annotated[bool, Since(8)] = False
+    to: Annotated[int, Since(10)] = 0
 
 
 class RefusalCode(IntEnum):

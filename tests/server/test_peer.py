@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 
 from twisted.internet.defer import Deferred
 from twisted.internet.error import (
@@ -38,6 +39,7 @@ class FakeNode:
         self.refusals: list[Refusal] = []
         self.accepts_immediately = True
         self.accepts: list = []
+        self.config = SimpleNamespace(node=1)
 
     def hello(self) -> Hello:
         return Hello("demo", (1, 2), b"", 1, 1, b"d" * 16, 1)
@@ -129,6 +131,24 @@ class PeerTransportTests(SynchronousTestCase):
         self.listener.send(9, PreVoteReply(3, True))  # not connected
         self.listener.flush()
         self.assertEqual(self.decode_sent(protocol), [self.node.hello(), PreVoteReply(3, True)])
+
+    def test_connection_meant_for_another_node_displaces_nothing(self) -> None:
+        hello = Hello("demo", (1, 2), b"id", 2, 1, b"e" * 16, 10, started_us=1)
+        other = PeerTransport(self.clock, Random(2))
+        other.node = SimpleNamespace(hello=lambda: hello)
+
+        def receive_call_for(node: int) -> PeerProtocol:
+            outgoing, incoming = other.build(node), self.connect()
+            outgoing.makeConnection(MemoryTransport())
+            incoming.dataReceived(outgoing.transport.value())
+            return incoming
+
+        established, misdirected = receive_call_for(1), receive_call_for(3)
+        self.assertFalse(established.is_closed)
+        self.assertTrue(misdirected.is_closed)
+        self.assertEqual(self.node.links, [2])
+        # The hello tells the other node who has this address.
+        self.assertEqual(self.decode_sent(misdirected), [self.node.hello()])
 
     def test_messages_can_arrive_byte_by_byte(self) -> None:
         protocol = self.connect()

@@ -12,6 +12,7 @@ from functools import partial
 from random import Random
 from typing import Any, cast
 
+from msgspec.structs import replace
 from twisted.application.internet import ClientService, backoffPolicy
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone, ConnectionLost, TimeoutError
@@ -83,7 +84,7 @@ class PeerProtocol(Protocol):
             self._refuse,
             Refusal(RefusalCode.TIMEOUT, f"no hello message received within {HELLO_TIMEOUT_S:g} s"),
         )
-        self.transport.write(encode_hello(self._peers.node.hello()))
+        self.transport.write(encode_hello(replace(self._peers.node.hello(), to=self._expected)))
 
     def dataReceived(self, data: bytes) -> None:
         self._decoder.feed(data)
@@ -122,13 +123,12 @@ class PeerProtocol(Protocol):
             text = f"node {hello.node} replied at the address configured for node {self._expected}"
             self._refuse(Refusal(RefusalCode.OTHER_NODE, text))
             return
-        if (
-            handle_join is not None
-            and not self._expected
-            and hello.node < self._peers.node.config.node
-        ):
-            # A lagging node has dialled the previous member in this slot. Its connection must not
-            # displace the one that this node has opened.
+        own = self._peers.node.config.node
+        # Older versions omit `to`. With slots, they dial a higher id only in place of a lower one.
+        is_for_predecessor = handle_join is not None and not self._expected and hello.node < own
+        if hello.to not in (0, own) or is_for_predecessor:
+            # The peer expects another node at this address, and will refuse this node. Its
+            # connection must not displace a working one.
             self.close()
             return
         self._state = PeerState.WAITING
