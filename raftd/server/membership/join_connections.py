@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 
 from raftd.common.clock import Clock, Reactor
 from raftd.common.note import Note
-from raftd.config import Config
+from raftd.config import Config, TlsMode
 from raftd.errors import FrameError
 from raftd.limits import HELLO_TIMEOUT_S
 from raftd.node.auto_membership.join_requests import Lookup, SlotConfig
@@ -142,16 +142,20 @@ class Requester:
             elif isinstance(message, JoinReply):
                 reply = message
 
-        protocol = JoinProtocol(self._reactor, message_received)
+        factory = JoinFactory(lambda: JoinProtocol(self._reactor, message_received))
         endpoint = self._network.create_endpoint(address, lambda: 0)
-        try:
-            connecting = endpoint.connect(JoinFactory(lambda: protocol))
-            await connecting.addTimeout(HELLO_TIMEOUT_S, self._reactor)
-        except DNSLookupError:
-            is_missing = await wait_for(self.look_up, address.host) is Lookup.MISSING
-            return None if is_missing else Declined(f"cannot resolve {address.host}")
-        except (ConnectingCancelledError, TimeoutError):
-            return Declined("the connection timed out")
-        protocol.transport.write(encode_join(request))
-        reason = await protocol.closed
-        return reply or Declined(f"no reply: {reason}")
+        # In `accept` mode, the endpoint's second connection uses plain text.
+        attempts = 2 if config.tls is not None and config.tls.mode is TlsMode.ACCEPT else 1
+        reasons: list[str] = []
+        while reply is None and len(reasons) < attempts:
+            try:
+                connecting = endpoint.connect(factory)
+                protocol = await connecting.addTimeout(HELLO_TIMEOUT_S, self._reactor)
+            except DNSLookupError:
+                is_missing = await wait_for(self.look_up, address.host) is Lookup.MISSING
+                return None if is_missing else Declined(f"cannot resolve {address.host}")
+            except (ConnectingCancelledError, TimeoutError):
+                return Declined("the connection timed out")
+            protocol.transport.write(encode_join(request))
+            reasons.append(await protocol.closed)
+        return reply or Declined(f"no reply: {'; without TLS: '.join(reasons)}")

@@ -8,15 +8,17 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
-from twisted.internet.defer import execute
+from twisted.internet.defer import execute, succeed
+from twisted.internet.task import Clock
 
-from raftd.config import Tls, check, choose_node
+from raftd.config import Tls, TlsMode, check, choose_node
 from raftd.errors import ConfigError
 from raftd.node.auto_membership.join_requests import Lookup
 from raftd.pki.uris import node_uri
 from raftd.server.membership.join_connections import Requester, check_certificate
 from raftd.server.network import find_address, is_authenticated_peer
-from raftd.wire.join import JoinRequest
+from raftd.wire.join import Declined, JoinRequest, Removed, encode_join
+from tests.server.harness import MemoryTransport
 
 VALUES = {
     "cluster": "sim",
@@ -75,3 +77,33 @@ def test_resolver_failure_is_not_a_missing_name(monkeypatch, error, result):
     results = []
     Requester(CONFIG, None, Mock()).look_up("pod1", results.append)
     assert results == [result]
+
+
+@pytest.mark.parametrize(
+    ("mode", "replies", "expected"),
+    [
+        (TlsMode.ACCEPT, [None, Removed()], Removed),
+        (TlsMode.ACCEPT, [Removed()], Removed),
+        (TlsMode.ACCEPT, [None, None], Declined),
+        (TlsMode.REQUIRED, [None], Declined),
+    ],
+)
+def test_request_is_repeated_on_the_same_endpoint_if_tls_is_optional(mode, replies, expected):
+    """After a failure, the endpoint switches to plain text."""
+    protocols, results = [], []
+
+    def connect(factory):
+        protocols.append(factory.buildProtocol(None))
+        protocols[-1].makeConnection(MemoryTransport())
+        return succeed(protocols[-1])
+
+    network = Mock(**{"create_endpoint.return_value.connect": connect})
+    config = replace(CONFIG, tls=Tls("ca", "pem", "key", mode=mode))
+    request = JoinRequest("sim", 2, 1, find_address(CONFIG, 2), b"new")
+    Requester(config, network, Clock()).send(request, results.append)
+    for attempt, reply in enumerate(replies):
+        if reply is not None:
+            protocols[attempt].dataReceived(encode_join(reply))
+        protocols[attempt].connectionLost()
+    assert list(map(type, results)) == [expected]
+    assert network.create_endpoint.call_count == 1
