@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from functools import partial
+from functools import cache, partial
+from typing import Any
 
 from twisted.application import service
 from twisted.internet import defer
@@ -46,6 +47,8 @@ class Links(service.MultiService):
         self._network = network
         self._reactor = reactor
         self._diallers: dict[int, tuple[MemberAddress, PeerService]] = {}
+        # An endpoint remembers whether to try TLS or plain text next.
+        self._find_probe_endpoint = cache(self._create_endpoint)
         PollingService(reactor, NO_LEADER_REMINDER_S, self._log_no_leader).setServiceParent(self)
         PollingService(reactor, PROBE_S, self._probe_members).setServiceParent(self)
 
@@ -66,11 +69,13 @@ class Links(service.MultiService):
                 self._reactor.callLater(delay_s, self._stop_dialling, dialler)
         for peer, address in wanted.items():
             if peer not in self._diallers:
-                opened = partial(self._peers.connection_count, peer)
-                endpoint = self._network.create_endpoint(address, opened)
+                endpoint = self._create_endpoint(peer, address)
                 dialler = dial(self._peers, peer, endpoint, self._reactor)
                 dialler.setServiceParent(self)
                 self._diallers[peer] = (address, dialler)
+
+    def _create_endpoint(self, peer: int, address: MemberAddress) -> Any:
+        return self._network.create_endpoint(address, partial(self._peers.connection_count, peer))
 
     def _stop_dialling(self, dialler: PeerService) -> None:
         if dialler.parent is not None:  # this node may have stopped in the meantime
@@ -85,7 +90,7 @@ class Links(service.MultiService):
         configuration = peers.node.raft.membership.latest
         for peer, address in find_peers_to_probe(self._config, configuration).items():
             if self.running and not peers.is_connected(peer):
-                endpoint = self._network.create_endpoint(address, lambda: 0)
+                endpoint = self._find_probe_endpoint(peer, address)
                 await endpoint.connect(PeerFactory(peers, peer)).addErrback(lambda failure: None)
 
     def _check_own_address(self, configuration: Configuration) -> None:

@@ -28,11 +28,15 @@ ADDRESSES = {node: MemberAddress(f"host-{node}", 1, 0) for node in (1, 2, 3, 4)}
     ],
 )
 def test_lowest_node_tries_the_members_that_have_not_connected(voters, has_slots, expected):
-    clock, attempts = Clock(), []
+    clock, attempts, endpoints = Clock(), [], []
 
     def create_endpoint(address, successes):
-        attempts.append(address.host)
-        return SimpleNamespace(connect=lambda factory: fail(ConnectionRefusedError()))
+        def connect(factory):
+            attempts.append(address.host)
+            return fail(ConnectionRefusedError())
+
+        endpoints.append(address.host)
+        return SimpleNamespace(connect=connect)
 
     latest = Configuration(b"id", voters, addresses={node: ADDRESSES[node] for node in voters})
     peers = PeerTransport(clock, Random(0))
@@ -45,5 +49,7 @@ def test_lowest_node_tries_the_members_that_have_not_connected(voters, has_slots
     links.startService()
     clock.pump([1] * 10)
     assert attempts == expected * 2
+    # Only an endpoint that is used again falls back from TLS to plain text in `accept` mode.
+    assert endpoints == expected
     links.stopService()
     assert not clock.getDelayedCalls()
