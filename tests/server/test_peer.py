@@ -147,7 +147,7 @@ class PeerTransportTests(SynchronousTestCase):
         self.assertFalse(established.is_closed)
         self.assertTrue(misdirected.is_closed)
         self.assertEqual(self.node.links, [2])
-        # The hello tells the other node who has this address.
+        # The peer needs the hello to log which node has this address.
         self.assertEqual(self.decode_sent(misdirected), [self.node.hello()])
 
     def test_messages_can_arrive_byte_by_byte(self) -> None:
