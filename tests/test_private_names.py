@@ -67,7 +67,11 @@ USED = [
         ),
     ),
     ("raftd.celery.backend", "celery.result:AsyncResult", ("_cache", "_maybe_set_cache")),
-    ("raftd.celery.read_ahead", "celery.result:AsyncResult", ("_cache",)),
+    (
+        "raftd.celery.read_ahead",
+        "celery.result:AsyncResult",
+        ("_cache", "_maybe_reraise_parent_error"),
+    ),
     ("raftd.celery.pools", "celery.concurrency.asynpool:AsynPool", ("_cache",)),
     ("raftd.celery.pools", "billiard.pool:ApplyResult", ("_write_to",)),
     ("raftd.celery.pools", "celery.concurrency.gevent:TaskPool", ("_pool",)),
@@ -76,7 +80,7 @@ USED = [
     ("raftd.taskiq", "taskiq:SimpleRetryMiddleware", ("_retries",)),
     ("raftd.taskiq", "taskiq:SmartRetryMiddleware", ("_retries",)),
     ("raftd.dramatiq", "dramatiq.results:ResultBackend", ("_store",)),
-    ("raftd.cli.testing.sim_runner", "concurrent.futures:ProcessPoolExecutor", ("_processes",)),
+    ("raftd.lab.sim_runner", "concurrent.futures:ProcessPoolExecutor", ("_processes",)),
 ]
 FRAMEWORKS = ("celery", "django", "dramatiq", "kombu", "taskiq")
 #: Modules whose framework is not installed.

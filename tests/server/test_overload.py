@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftd import client as api
 from raftd.cli.cluster import status
+from raftd.client.calls import schedules as schedule_calls
 from raftd.client.calls.base import Call
 from raftd.common.passwords import hash_token
 from raftd.lab.sim.cluster import SimCluster
@@ -115,6 +116,26 @@ def test_rejected_run_of_a_schedule_names_the_memory():
     assert cause in http.request("POST", "/v1/schedules/hourly/run")[1]["detail"]
 
 
+def test_full_queue_returns_the_job_that_has_a_unique_key():
+    listeners, _ = start(LIMIT)
+    client, machine = connect(listeners), listeners.cluster[1].machine
+    put = replace(SMALL_PUT, unique=o.Unique("report"))
+    ((_, first),) = client.submit(put)
+    fill(listeners.line())
+    assert client.submit(put)[0][1] == r.InsertedMany(first.first, 1, True)
+    index = machine.applied_index
+    for unique in (o.Unique("other"), o.Unique("report", replaces=True)):
+        assert type(reject(client, replace(put, unique=unique))) is api.MemoryFull
+    assert machine.applied_index == index
+
+
+def test_schedule_is_rejected_like_a_put():
+    listeners, _ = start(LIMIT)
+    fill(listeners.line())
+    call = schedule_calls.set_schedule("hourly", {"tube": "mail", "every_s": 3_600, "body": ""}, 0)
+    assert type(reject(connect(listeners), call.operation)) is api.MemoryFull
+
+
 def test_gateway_rejects_the_follow_up_of_a_user_who_may_not_work():
     listeners, _ = start(LIMIT)
     root, ann = connect_users(listeners, g.Right.PUT)
@@ -148,6 +169,17 @@ def test_status_names_the_largest_tubes_and_sets_near_the_limit():
     (row,) = status.as_fields({("node", 1): status._with_failures(STATUS, reply)})
     first = {"tube": "mail", "set_name": "", "count": 150, "size_bytes": 150 * len(JOB.body)}
     assert row["status"]["largest"][0] == first
+
+
+def test_status_omits_the_disk_limit_if_only_the_reserve_remains():
+    listeners, _ = start(LIMIT)
+    cluster = listeners.cluster
+    connect(listeners).submit(SMALL_PUT)
+    cluster.disks[1].limit_free_space(100 << 20)
+    assert cluster.run(5_000, lambda: cluster[1].machine.space.disk_limit_bytes == 1)
+    text = show_status(listeners)
+    assert "tube mail: 1 job" in text
+    assert "disk limit" not in text
 
 
 def test_status_omits_the_tubes_that_the_user_may_not_read():

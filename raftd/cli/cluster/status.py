@@ -231,24 +231,12 @@ def _with_failures(status: Status, failures: object) -> DetailedStatus:
     fields = msgspec.structs.asdict(status)
     if not isinstance(failures, SnapshotFailures):
         return DetailedStatus(**fields)
+    details = msgspec.structs.asdict(failures)
     return DetailedStatus(
         **fields,
+        **{name: details[name] for name in DetailedStatus.__struct_fields__ if name in details},
         snapshot_failures=failures.count,
         snapshot_failing_s=failures.failing_ms / 1_000,
-        peer_problems=failures.peer_problems,
-        memory_bytes=failures.memory_bytes,
-        max_memory_bytes=failures.max_memory_bytes,
-        is_memory_low=failures.is_memory_low,
-        blocked_jobs=failures.blocked_jobs,
-        kept_bytes=failures.kept_bytes,
-        limit_node=failures.limit_node,
-        limit_bytes=failures.limit_bytes,
-        is_allowance_used_up=failures.is_allowance_used_up,
-        is_disk_full=failures.is_disk_full,
-        is_diverged=failures.is_diverged,
-        disputed_with=failures.disputed_with,
-        disk_limit_bytes=failures.disk_limit_bytes,
-        largest=failures.largest,
     )
 
 
@@ -350,7 +338,8 @@ def render(results: Results, width: int, concerns: Iterable[str] = ()) -> Render
 
 def _describe_space(status: DetailedStatus) -> Iterator[str]:
     limits = {"memory": status.limit_bytes, "disk": status.disk_limit_bytes}
-    known = [f"{name} limit {format_size(size)}" for name, size in limits.items() if size]
+    # A limit of 0 is unknown, and a disk limit of 1 means that only the reserved space remains.
+    known = [f"{name} limit {format_size(size)}" for name, size in limits.items() if size > 1]
     yield "largest tubes and sets" + (f" ({', '.join(known)}):" if known else ":")
     for holder in status.largest:
         name, item = f"tube {holder.tube}", "job"
@@ -409,17 +398,13 @@ def _fit_table(rows: list[dict[str, object]], width: int) -> RenderableType:
     return build_table(widths, ([row[heading] for heading in widths] for row in rows), right)
 
 
-def as_fields(results: Results) -> list[dict[str, object]]:
-    """Return a JSON object for each node, with its `status` or an `error`."""
-    return [
-        {"address": format_address(*address)}
-        | (
-            {"status": _fields(result)}
-            if isinstance(result, DetailedStatus)
-            else {"error": str(result)}
-        )
-        for address, result in results.items()
-    ]
+def as_fields(results: Results) -> Iterator[dict[str, object]]:
+    """Yield a JSON object for each node, with its `status` or an `error`."""
+    for address, result in results.items():
+        if isinstance(result, DetailedStatus):
+            yield {"address": format_address(*address), "status": _fields(result)}
+        else:
+            yield {"address": format_address(*address), "error": str(result)}
 
 
 def _fields(status: DetailedStatus) -> dict[str, object]:

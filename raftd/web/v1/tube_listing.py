@@ -180,10 +180,8 @@ class TubeTable:
         self, machine: StateMachine, query: TubePage, readable: Container[str] | None
     ) -> Generator[None, None, Rows]:
         """Like `page`, but in slices and always in the cached order, which may omit new tubes."""
-        _, order = self._orders.get(query.sort) or (
-            0.0,
-            list(self._sorted_runs(machine, query.sort)),
-        )
+        cached = self._orders.get(query.sort)
+        order = cached[1] if cached else list(self._sorted_runs(machine, query.sort))
         position = parse_cursor(query)
         remaining: list[Iterable[_SortKey]] = [
             islice(run, bisect_right(run, position), None) for run in order
@@ -215,7 +213,6 @@ class TubeTable:
         return TUBE_VALUES[sort](tube)
 
     def view(self, machine: StateMachine, tube: Tube, now_ms: int) -> s.TubeView:
-        """Serialize a tube."""
         oldest = find_oldest_ready(machine, tube)
         age_s = max(0, now_ms - oldest.created_ms) / 1000 if oldest is not None else None
         pause_left_ms = max(0, tube.pause_until_ms - now_ms)

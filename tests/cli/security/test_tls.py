@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -18,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from raftd.cli.main import main
 from raftd.cli.security.client_files import read_authority
 from raftd.client.tls import parse_tls_files
+from raftd.pki import authority as pki_authority
 from raftd.pki.authority import (
     CertifiedKey,
     create_revocation_list,
@@ -28,6 +32,7 @@ from raftd.pki.authority import (
 )
 from raftd.pki.certificate_loader import find_uris
 from raftd.pki.pem import read_certificates, read_crls
+from tests.paths import ROOT
 from tests.pki.harness import append, new_hierarchy, reissue
 
 # Removed functions of pyOpenSSL or cryptography would break TLS with a later version.
@@ -464,3 +469,86 @@ def test_revoked_key_is_not_reused_after_its_authority_was_replaced(directory):
     assert "operator" not in run_tls("renew -c c.yaml").output
     assert run_tls("client operator --renew -c c.yaml").exit_code == 0
     assert read_key_file(directory / "tls/operator") != stolen
+
+
+def test_revoke_merges_several_lists_of_the_authority(directory):
+    run_tls("init -c c.yaml")
+    crl = directory / "tls/crl.pem"
+    older = crl.read_bytes()
+    run_tls("revoke tls/operator.pem -c c.yaml")
+    crl.write_bytes(older + crl.read_bytes())
+    run_tls("revoke tls/node-1.pem -c c.yaml")
+    assert [len(entries) for entries in read_crls(crl)] == [2]
+
+
+@pytest.mark.parametrize("is_key_stolen", [False, True])
+def test_replacing_the_authority_keeps_its_revocations(directory, is_key_stolen):
+    def follow(step):
+        for line in re.search(r"(?s)```sh\n(.*?)\s*```", step)[1].splitlines():
+            if "raftd tls" in line:
+                assert run_tls(line.partition("raftd tls")[2]).exit_code == 0
+            else:
+                subprocess.run(line, shell=True, check=True)
+
+    page = (ROOT / "docs/reference/access.md").read_text()
+    section = page.split("\n## Replace the authority\n")[1].split("\n## ")[0]
+    _, trust, issue, distrust = re.split(r"(?m)^\d\. ", section)
+    run_tls("init -c c.yaml")
+    (directory / "cluster.yaml").write_text(CONFIG + TLS)
+    follow(trust)
+    follow(issue)
+    assert run_tls("check -c cluster.yaml").exit_code == 0
+    if is_key_stolen:
+        shutil.copy("tls/operator.pem", "tls/stolen.pem")
+        run_tls("revoke tls/operator.pem -c c.yaml")
+        run_tls("client operator --renew -c c.yaml")
+    follow(distrust)
+    result = run_tls("check -c cluster.yaml")
+    assert (result.exit_code, "stolen.pem is revoked" in result.output) == (0, is_key_stolen)
+    assert len(read_crls("tls/crl.pem")) == 1
+
+
+def test_renew_leaves_the_file_of_an_unchanged_key_alone(directory):
+    run_tls("init -c c.yaml")
+    key = directory / "tls/node-1.key"
+    key.chmod(0o640)
+    assert run_tls("renew -c c.yaml").exit_code == 0
+    assert key.stat().st_mode & 0o777 == 0o640
+
+
+@pytest.mark.parametrize("step", ["read_crls", "write"])
+def test_revoke_excludes_other_updates_of_the_list(directory, monkeypatch, step):
+    def check_lock(*arguments):
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        return original(*arguments)
+
+    run_tls("init -c c.yaml")
+    original, descriptor = getattr(pki_authority, step), os.open("tls", os.O_RDONLY)
+    monkeypatch.setattr(pki_authority, step, check_lock)
+    try:
+        assert run_tls("revoke tls/operator.pem -c c.yaml").exit_code == 0
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    finally:
+        os.close(descriptor)
+
+
+def test_revoke_takes_all_certificates_of_a_file_except_their_authorities(directory):
+    run_tls("init -c c.yaml")
+    for name in ("ca", "node-1", "ca"):
+        append(directory / "tls/operator.pem", (directory / f"tls/{name}.pem").read_bytes())
+    assert run_tls("revoke tls/operator.pem -c c.yaml").exit_code == 0
+    operator, _, node, _ = read_certificates("tls/operator.pem")
+    revoked = {entry.serial_number for entry in read_crls("tls/crl.pem")[0]}
+    assert revoked == {operator.serial_number, node.serial_number}
+
+
+def test_authority_with_another_kind_of_key_identifier_issues_valid_files(directory):
+    (directory / "c.yaml").write_text(CONFIG + TLS)
+    run_tls("init -c c.yaml")
+    own = read_authority(directory / "tls")
+    save(directory / "tls", "ca", reissue(own, own, x509.SubjectKeyIdentifier(b"12345678")))
+    run_tls("renew -c c.yaml")
+    run_tls("revoke tls/operator.pem -c c.yaml")
+    result = run_tls("check -c c.yaml")
+    assert result.exit_code == 0, result.output
