@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import threading
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import suppress
 from typing import Any, NoReturn
 
 from twisted.application.service import Service
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
+from twisted.python import runtime
 from twisted.python.failure import Failure
 
 from raftd.client.calls.base import Call, T
@@ -19,6 +23,9 @@ from raftd.client.errors import Refused
 from raftd.client.retry import Duration, Retry
 from raftd.client.tls import TlsFiles, to_server_name
 from raftd.common.textfile import read_bytes
+
+#: Seconds between checks of the wall clock, and the smallest step back that needs a new timer.
+_CLOCK_CHECK_S = 0.2
 
 
 def start(coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
@@ -71,6 +78,8 @@ class TwistedSubscription(Subscription):
 class TwistedDriver(LoopDriver, Service):
     """An I/O driver that connects when the service starts."""
 
+    _clock_watcher: threading.Thread | None = None
+
     def __init__(
         self,
         url: str | None = None,
@@ -93,6 +102,7 @@ class TwistedDriver(LoopDriver, Service):
         if reactor is None:
             from twisted.internet import reactor  # imported late, as this installs the reactor
         self._reactor: Any = reactor
+        self._has_wall_clock = self._reactor.seconds == runtime.seconds  # not a simulated clock
 
     def _check_tls(self, files: TlsFiles) -> None:
         build_tls_wrapper(files)
@@ -175,10 +185,34 @@ class TwistedDriver(LoopDriver, Service):
 
     @property
     def _now_s(self) -> float:
-        return float(self._reactor.seconds())
+        return time.monotonic() if self._has_wall_clock else float(self._reactor.seconds())
 
     def _schedule_tick(self, delay_s: float) -> Any:
+        # Check for each timer, because the thread does not survive a fork, as in twistd.
+        if self._has_wall_clock and not (self._clock_watcher and self._clock_watcher.is_alive()):
+            self._clock_watcher = threading.Thread(
+                target=self._watch_clock, args=(self._offset_s,), name="raftd clock", daemon=True
+            )
+            with suppress(RuntimeError):  # too many threads; the next timer tries again
+                self._clock_watcher.start()
         return self._reactor.callLater(delay_s, self._tick)
+
+    @property
+    def _offset_s(self) -> float:
+        return float(self._reactor.seconds()) - self._now_s
+
+    def _watch_clock(self, offset_s: float) -> None:
+        """Wake the reactor if the wall clock is set back, which delays all of its timers."""
+        while not self.core.is_closed:
+            time.sleep(_CLOCK_CHECK_S)
+            previous_s, offset_s = offset_s, self._offset_s
+            if offset_s < previous_s - _CLOCK_CHECK_S:
+                self._reactor.callFromThread(self._clock_set_back)
+
+    def _clock_set_back(self) -> None:
+        self._tick_at(self._now_s)
+        if self._connecting is not None:  # its timeout is delayed too
+            self._connecting.cancel()
 
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
         attempt = _ConnectionAttempt(self)
