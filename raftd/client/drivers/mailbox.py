@@ -18,6 +18,10 @@ from collections.abc import Callable
 from typing import Any
 
 from raftd.client.calls.base import T
+from raftd.client.errors import Unreachable
+
+#: The reason why a call fails in a finalizer that runs after Python has stopped the I/O thread.
+EXITING = "the interpreter is exiting; use the client earlier, for example in an atexit handler"
 
 
 class Mailbox:
@@ -52,6 +56,8 @@ class Mailbox:
 
     def call(self, step: Callable[[], T]) -> T:
         """Queue a step, and return its result or raise its exception."""
+        if sys.is_finalizing() and not self._lock.acquire(blocking=False):
+            raise Unreachable(EXITING)  # a stopped thread holds the lock
         # The I/O thread does not run in a forked process, or while the interpreter exits.
         if os.getpid() != self._pid or sys.is_finalizing():
             return step()

@@ -6,6 +6,7 @@ import atexit
 import os
 import queue
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -20,10 +21,10 @@ from raftd.client.core.deletes import can_batch
 from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.drivers.base import Arguments, Driver, JobType
-from raftd.client.drivers.mailbox import Mailbox
+from raftd.client.drivers.mailbox import EXITING, Mailbox
 from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
 from raftd.client.drivers.resolver import LOOKUP_POLL_S
-from raftd.client.errors import Refused
+from raftd.client.errors import Refused, Unreachable
 from raftd.client.retry import Duration, Retry
 from raftd.client.tls import SecureSocket, describe_connection_error
 from raftd.client.url import url_or_default
@@ -179,6 +180,8 @@ class ThreadDriver(Driver):
             raise RuntimeError("cannot call client methods from a client callback")
         self._check_process()
         must_post = self._mailbox.is_needed()
+        if must_post and sys.is_finalizing():
+            raise Unreachable(EXITING)
         if must_post and call.is_background and self._post_delete(call):
             return call.convert(None)
         completed = self._new_queue()  # much faster than an Event

@@ -222,3 +222,29 @@ def test_connection_ends_with_the_thread(cluster):
         observer.cancel(id)
         queue._thread.join(30)
         assert queue._fileno() == -1
+
+
+#: Make a call in a finalizer that runs after Python has stopped the daemon threads.
+_FINALIZER = """
+import os, sys, threading
+from raftd.client import Client, Unreachable
+
+class Owner:
+    def __del__(self, write=os.write, expected=Unreachable):
+        try:
+            self.call()
+        except expected:
+            write(1, b"unreachable")
+
+queue, owner = Client(sys.argv[1]), Owner()
+owner.call = getattr(queue, sys.argv[2])
+thread = threading.Thread(target=queue._lock.acquire)  # as if it was stopped with the lock held
+thread.start()
+thread.join()
+"""
+
+
+@pytest.mark.parametrize("method", ["connect", "close"])
+def test_call_in_a_finalizer_does_not_block_the_exit(unreachable_url, method):
+    command = [sys.executable, "-c", _FINALIZER, unreachable_url, method]
+    assert subprocess.check_output(command, timeout=60) == b"unreachable"
