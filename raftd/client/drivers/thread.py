@@ -16,6 +16,7 @@ from math import inf
 from typing import Any, Self, cast
 
 from raftd.client.calls.base import Call, T
+from raftd.client.calls.jobs import flush
 from raftd.client.core.core import END_TIMEOUT_S
 from raftd.client.core.deletes import can_batch
 from raftd.client.core.pending_requests import ignore
@@ -107,9 +108,18 @@ class ThreadDriver(Driver):
             if _shared.get(key) is client:
                 _shared[key] = created
                 atexit.register(created.close)
+                # A child of multiprocessing can exit without running the atexit handlers.
+                if util := sys.modules.get("multiprocessing.util"):
+                    util.Finalize(None, created._finish_background_calls, exitpriority=0)
             else:  # another thread was faster
                 created.close()
         return cast(Self, _shared[key])
+
+    def _finish_background_calls(self) -> None:
+        """Wait for the `wait=False` calls. The client stays open, because threads can still run."""
+        with suppress(RaftdError):
+            if not self.core.is_closed and self._invoke(lambda now_s: self._background_calls):
+                self._call(flush())
 
     def close(self) -> None:
         """Wait for pending `wait=False` calls, release unfinished jobs, and end the session."""

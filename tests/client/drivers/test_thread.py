@@ -248,3 +248,24 @@ thread.join()
 def test_call_in_a_finalizer_does_not_block_the_exit(unreachable_url, method):
     command = [sys.executable, "-c", _FINALIZER, unreachable_url, method]
     assert subprocess.check_output(command, timeout=60) == b"unreachable"
+
+
+#: Delete a job in a child process, where the delete waits for a batch.
+_CHILD_PROCESS = """
+import multiprocessing, sys
+from raftd.client import Client
+from raftd.client.core.deletes import DeleteBatch
+
+def work():
+    Client.shared(sys.argv[1]).reserve("child").delete(wait=False)
+
+DeleteBatch.is_due = lambda batch, in_flight: False
+multiprocessing.get_context("fork").Process(target=work).start()
+"""
+
+
+def test_shared_client_sends_its_deletes_before_a_child_process_exits(cluster):
+    with Client(url(cluster)) as queue:
+        id = queue.put("child", "a")
+        subprocess.run([sys.executable, "-c", _CHILD_PROCESS, url(cluster)], check=True, timeout=60)
+        assert queue.peek(id) is None
