@@ -6,6 +6,7 @@ import atexit
 import os
 import queue
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -15,15 +16,16 @@ from math import inf
 from typing import Any, Self, cast
 
 from raftd.client.calls.base import Call, T
+from raftd.client.calls.jobs import flush
 from raftd.client.core.core import END_TIMEOUT_S
 from raftd.client.core.deletes import can_batch
 from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.drivers.base import Arguments, Driver, JobType
-from raftd.client.drivers.mailbox import Mailbox
+from raftd.client.drivers.mailbox import EXITING, Mailbox
 from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
 from raftd.client.drivers.resolver import LOOKUP_POLL_S
-from raftd.client.errors import Refused
+from raftd.client.errors import Refused, Unreachable
 from raftd.client.retry import Duration, Retry
 from raftd.client.tls import SecureSocket, describe_connection_error
 from raftd.client.url import url_or_default
@@ -106,9 +108,18 @@ class ThreadDriver(Driver):
             if _shared.get(key) is client:
                 _shared[key] = created
                 atexit.register(created.close)
+                # A child of multiprocessing can exit without running the atexit handlers.
+                if util := sys.modules.get("multiprocessing.util"):
+                    util.Finalize(None, created._finish_background_calls, exitpriority=0)
             else:  # another thread was faster
                 created.close()
         return cast(Self, _shared[key])
+
+    def _finish_background_calls(self) -> None:
+        """Wait for the `wait=False` calls. The client stays open, because threads can still run."""
+        with suppress(RaftdError):
+            if not self.core.is_closed and self._invoke(lambda now_s: self._background_calls):
+                self._call(flush())
 
     def close(self) -> None:
         """Wait for pending `wait=False` calls, release unfinished jobs, and end the session."""
@@ -179,6 +190,8 @@ class ThreadDriver(Driver):
             raise RuntimeError("cannot call client methods from a client callback")
         self._check_process()
         must_post = self._mailbox.is_needed()
+        if must_post and sys.is_finalizing():
+            raise Unreachable(EXITING)
         if must_post and call.is_background and self._post_delete(call):
             return call.convert(None)
         completed = self._new_queue()  # much faster than an Event
