@@ -46,7 +46,7 @@ from raftd.client.brokers.support import (
 )
 from raftd.client.brokers.versions import check_imports
 from raftd.client.calls.arguments import traceback as format_traceback
-from raftd.client.errors import CONNECTION_ERRORS
+from raftd.client.errors import CONNECTION_ERRORS, describe_error
 
 with check_imports("dramatiq"):
     from dramatiq import Actor, Broker, Consumer, Message, MessageProxy, Middleware
@@ -58,7 +58,7 @@ with check_imports("dramatiq"):
         QueueNotFound,
         Retry,
     )
-    from dramatiq.middleware import SkipMessage, TimeLimit
+    from dramatiq.middleware import ShutdownNotifications, SkipMessage, TimeLimit
     from dramatiq.results import ResultBackend, ResultFailure, ResultMissing, Results, ResultTimeout
     from dramatiq.results.backend import DEFAULT_TIMEOUT
 
@@ -130,9 +130,9 @@ class RaftdBroker(Broker):
         message.attempt.has_actor_ended = True
         if exception is None:
             message.attempt.error = None  # the actor has handled the error
-        # If the time limit interrupted middleware that waits to publish, the thread would exit.
+        # An interrupt in middleware that waits to publish would end the thread.
         for middleware in self.middleware:
-            if isinstance(middleware, TimeLimit):
+            if isinstance(middleware, (TimeLimit, ShutdownNotifications)):
                 middleware.after_process_message(self, message)
 
     def get_actor(self, actor_name: str) -> Actor:
@@ -189,7 +189,7 @@ class RaftdBroker(Broker):
                 self.client,
                 message.queue_name,
                 message.encode(),
-                delay=(delay or 0) / 1000,
+                delay=max(delay or 0, 0) / 1000,
                 ttr=TASK_TTR_S,
                 key=str(uuid4()),
                 **self._find_job_options(message),
@@ -294,7 +294,7 @@ class _Message(MessageProxy):
 
     def stuff_exception(self, exception: BaseException) -> None:
         super().stuff_exception(exception)
-        self.error = f"{type(exception).__name__}: {exception}"
+        self.error = describe_error(exception)
         self._traceback = format_traceback(exception)
         self._requests_retry = isinstance(exception, Retry) and exception.__context__ is None
 
@@ -306,7 +306,7 @@ class _Message(MessageProxy):
         elif (error := self.attempt.error) is not None:
             text = report_unpublished(self.job.id, error)
             text += f"; the actor raised {self.error}" if self.error else ""
-            if is_temporary(error) and not has_failed:
+            if is_temporary(error) and not has_failed and not self.attempt.retry_id:
                 self.job.fail(text, default_backoff=True, wait=False)
             else:
                 self.job.bury(text, wait=False)

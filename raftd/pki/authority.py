@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
@@ -53,6 +54,10 @@ class CertifiedKey(NamedTuple):
 
     @property
     def key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        """The identifier in the certificate, which other tools derive in other ways."""
+        with suppress(x509.ExtensionNotFound):
+            own = self.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
+            return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own.value)
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
 
     @property
@@ -108,22 +113,16 @@ def new_client(
     Raises RaftdError.
     """
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(user_uri(cluster, user))]
-    return _sign(
-        authority,
-        f"raftd {cluster} user {user}",
-        names,
-        [ExtendedKeyUsageOID.CLIENT_AUTH],
-        days,
-        key,
-    )
+    uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    return _sign(authority, f"raftd {cluster} user {user}", names, uses, days, key)
 
 
 def create_revocation_list(
     authority: CertifiedKey,
     certificates: Iterable[x509.Certificate],
-    previous: x509.CertificateRevocationList | None,
+    previous: Iterable[x509.RevokedCertificate] | None,
 ) -> bytes:
-    """Return a PEM revocation list that adds `certificates` to the previous list."""
+    """Return a PEM revocation list that adds `certificates` to the `previous` entries."""
     now = datetime.now(UTC)
     entries = {entry.serial_number: entry for entry in previous or ()}
     for certificate in certificates:
@@ -187,29 +186,7 @@ def _create_builder(
 ) -> x509.CertificateBuilder:
     """Return a builder for a certificate that is valid until `end`."""
     constraints = x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None)
-    return (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.now(UTC) - _CLOCK_TOLERANCE)
-        .not_valid_after(end)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(constraints, critical=True)
-        .add_extension(_key_usage(is_authority), critical=True)
-    )
-
-
-def _common_name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _truncate(text, 64))])
-
-
-def _truncate(text: str, max_bytes: int) -> str:
-    return text.encode()[:max_bytes].decode(errors="ignore")
-
-
-def _key_usage(is_authority: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(
+    usage = x509.KeyUsage(
         digital_signature=not is_authority,
         key_cert_sign=is_authority,
         crl_sign=is_authority,
@@ -220,6 +197,25 @@ def _key_usage(is_authority: bool) -> x509.KeyUsage:
         encipher_only=False,
         decipher_only=False,
     )
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(datetime.now(UTC) - _CLOCK_TOLERANCE)
+        .not_valid_after(end)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(constraints, critical=True)
+        .add_extension(usage, critical=True)
+    )
+
+
+def _common_name(text: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _truncate(text, 64))])
+
+
+def _truncate(text: str, max_bytes: int) -> str:
+    return text.encode()[:max_bytes].decode(errors="ignore")
 
 
 # -- files ------------------------------------------------------------------------------------
@@ -247,29 +243,28 @@ def read_revocation_lists(directory: Path) -> list[x509.CertificateRevocationLis
     return read_crls(path) if path.exists() else []
 
 
-def find_own_list(
-    directory: Path, authority: CertifiedKey
-) -> x509.CertificateRevocationList | None:
-    """Return the authority's list in crl.pem, or None. Raises RaftdError."""
-    lists = read_revocation_lists(directory)
-    return next((crl for crl in lists if crl.issuer == authority.certificate.subject), None)
-
-
 def update_revocation_list(
     directory: Path, authority: CertifiedKey, certificates: Iterable[x509.Certificate] = ()
 ) -> None:
-    """Renew the authority's list in crl.pem, and add `certificates` to it. Raises RaftdError."""
-    own = create_revocation_list(authority, certificates, find_own_list(directory, authority))
-    others = [  # of an authority that is being replaced
-        crl.public_bytes(Encoding.PEM)
-        for crl in read_revocation_lists(directory)
-        if crl.issuer != authority.certificate.subject
-    ]
-    write(directory / "crl.pem", b"".join([own, *others]))
+    """Merge the authority's lists in crl.pem into a new one that also has `certificates`.
+
+    The lists of other authorities follow it. Concurrent updates take turns. Raises RaftdError.
+    """
+    with ExitStack() as stack:
+        with suppress(ImportError, OSError):  # Windows and some file systems have no such locks
+            import fcntl
+
+            descriptor = os.open(directory, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        lists, issuer = read_revocation_lists(directory), authority.certificate.subject
+        previous = [entry for crl in lists if crl.issuer == issuer for entry in crl]
+        own = create_revocation_list(authority, certificates, previous)
+        others = [crl.public_bytes(Encoding.PEM) for crl in lists if crl.issuer != issuer]
+        write(directory / "crl.pem", b"".join([own, *others]))
 
 
 def has_signed(authority: CertifiedKey, certificate: x509.Certificate) -> bool:
-    """Return whether the authority has signed the certificate."""
     try:
         certificate.verify_directly_issued_by(authority.certificate)
     except (ValueError, TypeError, InvalidSignature):
@@ -286,23 +281,25 @@ def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def reusable_key(directory: Path, name: str) -> ec.EllipticCurvePrivateKey | None:
-    """Return the key in `name.key` if it can be reused, otherwise None.
-
-    A key whose certificate has been revoked cannot be reused, because it may have been stolen.
-    The same applies if its authority is no longer in ca.pem, because the revocations of that
-    authority are unknown. Raises RaftdError.
-    """
+    """Return the key in `name.key` if it exists and is trusted, or None. Raises RaftdError."""
     path = directory / f"{name}.key"
-    if not path.exists():
-        return None
-    key = read_key(path)
-    public_key, revocations = key.public_key(), Revocations(read_revocation_lists(directory))
+    key = read_key(path) if path.exists() else None
+    return key if key is not None and is_trusted(directory, key.public_key()) else None
+
+
+def is_trusted(directory: Path, public_key: PublicKeyTypes) -> bool:
+    """Return whether certificates with this key are still trusted.
+
+    They are not if one has been revoked, because the key may have been stolen. The same applies if
+    their authority is no longer in ca.pem, because its revocations are unknown. Raises RaftdError.
+    """
+    revocations = Revocations(read_revocation_lists(directory))
     known_ids = [identify(certificate) for _, certificate in find_certificates(directory)]
     found = [known for known in known_ids if known.key_hash == key_hash(public_key)]
     if revocations.includes_key(public_key) or revocations.includes_any(found):
-        return None
+        return False
     authorities = {ca.subject.public_bytes() for ca in read_certificates(directory / "ca.pem")}
-    return None if found and authorities.isdisjoint(known.issuer for known in found) else key
+    return not found or any(known.issuer in authorities for known in found)
 
 
 def write(path: Path, data: bytes, is_secret: bool = False) -> None:
@@ -321,6 +318,11 @@ def write(path: Path, data: bytes, is_secret: bool = False) -> None:
 
 
 def save(directory: Path, name: str, signed: CertifiedKey) -> None:
-    """Write `name.pem` and `name.key`. Raises RaftdError."""
-    write(directory / f"{name}.key", signed.key_pem, is_secret=True)
+    """Write `name.pem` and `name.key`. Raises RaftdError.
+
+    The file of an unchanged key is left alone, so that it keeps its owner and permissions.
+    """
+    key_path = directory / f"{name}.key"
+    if not key_path.exists() or key_path.read_bytes() != signed.key_pem:
+        write(key_path, signed.key_pem, is_secret=True)
     write(directory / f"{name}.pem", signed.pem)

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 import click
 import msgspec
 
+from raftd.cli.security.access_requests import read_audit_log
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.cli.support.output import (
-    JsonFormat,
-    build_table,
-    json_rows,
-    print_rows,
-    print_table,
-    with_aliases,
-)
-from raftd.cli.support.times import UNITS_S
-from raftd.wire.client import AuditFound, AuditRecord, AuditRequest
+from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, with_aliases
+from raftd.cli.support.times import format_span
 
 
 @click.command(short_help="Show the audit log.")
@@ -33,14 +28,15 @@ def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat |
     The cluster keeps the last 10,000 user, grant and membership changes, and the last 10,000 other
     changes.
     """
-    records = _request_records(cluster, limit, by)
+    selected = (record for record in read_audit_log(cluster) if by in (None, record.user))
+    records = list(islice(selected, limit))
     if form is not None:
         rows = map(msgspec.structs.asdict, records)
         print_rows((with_aliases(row, {"index": "entry"}) for row in rows), form)
         return
     cells = (
         (
-            _format_age(record.ago_ms),
+            format_span(record.ago_ms) if record.ago_ms >= 1_000 else "now",
             record.user or "-",
             record.what,
             record.to,
@@ -49,24 +45,4 @@ def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat |
         )
         for record in records
     )
-    print_table(build_table(("age", "user", "action", "target", "node", "entry"), cells, gap=2))
-
-
-def _request_records(cluster: ClusterClient, limit: int, by: str | None) -> list[AuditRecord]:
-
-    records: list[AuditRecord] = []
-    before, has_more = 0, True
-    while has_more and len(records) < limit:
-        page = cluster.request(AuditRequest(1, before, 1_000), AuditFound)
-        records += [record for record in page.records if by in (None, record.user)]
-        has_more = page.has_more
-        before = page.records[-1].number if page.records else 0
-    return records[:limit]
-
-
-def _format_age(ms: int) -> str:
-    """Format an age in the largest unit that fits, up to days."""
-    for unit, size_s in reversed(UNITS_S.items()):
-        if unit != "w" and ms >= size_s * 1_000:
-            return f"{ms // (size_s * 1_000)} {unit}"
-    return "now"
+    print_table(("age", "user", "action", "target", "node", "entry"), cells)

@@ -5,20 +5,17 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import urlencode
 
+from raftd.cli.security.access_requests import read_audit_log
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
-from raftd.cli.support.cluster_options import ClusterClient
+from raftd.cli.support.cluster_options import ClusterClient, format_url
 from raftd.client.admin_connection import connect_to_any
 from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
-from raftd.client.url import HostPort
-from raftd.client.url_parameters import SCHEME, SECURE_SCHEME
-from raftd.common.addresses import format_address
 from raftd.common.new_files import check_does_not_exist
 from raftd.errors import CommandRefused, LoginFailed, NodeUnreachable, RaftdError
 from raftd.schema.users import AddToken, Change
@@ -33,12 +30,6 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
 #: The files of a URL, by the name of their parameter.
 Files = dict[str, Path]
-
-
-def format_url(addresses: Iterable[HostPort], is_secure: bool, files: Files) -> str:
-    hosts = ",".join(format_address(*address) for address in addresses)
-    query = urlencode(files, safe="/")
-    return f"{SECURE_SCHEME if is_secure else SCHEME}{hosts}{'?' * bool(query)}{query}"
 
 
 def format_export(url: str) -> str:
@@ -113,10 +104,21 @@ def issue_credentials(
     name = cluster.request(MembersRequest(1), Members).cluster
     ca = Path(cluster.tls.ca) if cluster.tls is not None and cluster.tls.ca else None
     if ca is not None and ca.with_name("ca.key").exists():
-        from raftd.pki.authority import new_client, reusable_key, save
+        from raftd.pki.authority import is_trusted, new_client, reusable_key, save
+        from raftd.pki.pem import read_certificates
 
+        key, old = reusable_key(ca.parent, user), ca.with_name(f"{user}.pem")
+        is_known = key is not None or (
+            old.exists() and is_trusted(ca.parent, read_certificates(old)[0].public_key())
+        )
+        actions = (record.what for record in read_audit_log(cluster) if record.to == user)
+        changes = (action for action in actions if action in ("add-user", "remove-user"))
+        if is_known and next(changes, "") == "remove-user":
+            raise CommandRefused(
+                f"{old} may belong to the removed user {user}: run `raftd tls revoke` first, or "
+                "omit --out to use that certificate. Nothing was changed"
+            )
         files = find_certificate_files(out, user)
-        key = reusable_key(ca.parent, user)
         signed = new_client(read_authority(ca.parent), name, user, CERTIFICATE_DAYS, key)
         _prepare(out, ca, files)
         # With the user's name, clients ignore $RAFTD_TOKEN.

@@ -16,13 +16,15 @@ from raftd.cli.security.client_files import (
     check_certificate_name,
     find_certificate_files,
     format_export,
-    format_url,
     read_authority,
 )
+from raftd.cli.support.cluster_options import format_url
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 
 if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
+
     from raftd.config import Config, Tls
     from raftd.pki.authority import CertifiedKey
     from raftd.pki.certificate_loader import Certificates
@@ -194,12 +196,16 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
 
 
 def _renew_revocation_list(directory: Path, authority: CertifiedKey, days: int) -> None:
-    """Renew the authority's list if it expires within `days`."""
-    from raftd.pki.authority import find_own_list, update_revocation_list
+    """Make crl.pem, if it exists, begin with a list of the authority that is valid for `days`.
 
-    crl = find_own_list(directory, authority)
-    expires = crl.next_update_utc if crl is not None else None
-    if expires is not None and expires < datetime.now(UTC) + timedelta(days=days):
+    The procedure for replacing an authority keeps only the first list.
+    """
+    from raftd.pki.authority import read_revocation_lists, update_revocation_list
+
+    if not (lists := read_revocation_lists(directory)):
+        return
+    first, end = lists[0], datetime.now(UTC) + timedelta(days=days)
+    if first.issuer != authority.certificate.subject or (first.next_update_utc or end) < end:
         update_revocation_list(directory, authority)
         click.echo(f"{directory}/crl.pem was renewed: copy it to all nodes")
 
@@ -278,8 +284,12 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
 
     directory = _find_directory(directory, config)
     authority = read_authority(directory)
-    to_revoke = [read_certificates(path)[0] for path in certificates]
-    for path, certificate in zip(certificates, to_revoke, strict=True):
+    to_revoke: dict[Certificate, Path] = {}
+    for path in certificates:
+        first, *others = read_certificates(path)
+        issuers = {each.issuer for each in (first, *others)}
+        to_revoke |= {first: path} | {each: path for each in others if each.subject not in issuers}
+    for certificate, path in to_revoke.items():
         if certificate == authority.certificate:
             raise CommandRefused(f"cannot revoke the CA certificate {path}. Nothing was changed")
         if not has_signed(authority, certificate):

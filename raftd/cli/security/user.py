@@ -16,14 +16,8 @@ from raftd.cli.security.client_files import format_export, issue_credentials
 from raftd.cli.security.shared_options import force_option
 from raftd.cli.support.argument_types import read_secret
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
-from raftd.cli.support.output import (
-    JsonFormat,
-    build_table,
-    json_rows,
-    print_rows,
-    print_table,
-    with_aliases,
-)
+from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, with_aliases
+from raftd.cli.support.times import format_span
 from raftd.common.diagnostics import warn
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
 from raftd.errors import CommandRefused
@@ -144,6 +138,11 @@ def _describe_rights(grants: list[Grant]) -> Iterator[str]:
 def user_remove(name: str, force: bool, cluster: ClusterClient) -> None:
     """Remove the user NAME with their tokens and grants, and log out their connections."""
     change_access(cluster, RemoveUser(name), force=force)
+    if cluster.tls is not None:
+        warn(
+            f"if {name} has a certificate, run `raftd tls revoke`: it would also identify a new "
+            "user with this name"
+        )
 
 
 @user.command("list", short_help="List the users.")
@@ -172,7 +171,7 @@ def _show_users(users: list[UserInfo], form: JsonFormat | None) -> None:
         print_rows(map(_user_fields, users), form)
     else:
         headings = ("user", "granted", "denied", "credentials", "quota")
-        print_table(build_table(headings, map(_user_row, users), gap=2))
+        print_table(headings, map(_user_row, users))
 
 
 def _user_row(user: UserInfo) -> list[str]:
@@ -187,7 +186,6 @@ def _user_row(user: UserInfo) -> list[str]:
 
 
 def _user_fields(user: UserInfo) -> dict[str, object]:
-    """Return a user as JSON fields."""
     return {
         **asdict(user),
         "grants": [with_aliases(asdict(grant), {"is_denied": "denied"}) for grant in user.grants],
@@ -206,7 +204,7 @@ def _user_fields(user: UserInfo) -> dict[str, object]:
 def _describe_token(name: str, left_ms: int | None) -> str:
     if left_ms is None:
         return f"token {name}"
-    return f"token {name}, {left_ms // 86_400_000} d left" if left_ms else f"token {name}, expired"
+    return f"token {name}, {format_span(left_ms)} left" if left_ms else f"token {name}, expired"
 
 
 def _describe_grants(grants: list[Grant], is_denied: bool) -> str:

@@ -16,7 +16,7 @@ from functools import partial
 from math import inf
 from random import SystemRandom
 from typing import Any, TypeVarTuple
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from raftd.client.calls.base import AwaitedJob, Call, T
 from raftd.client.calls.jobs import conclude
@@ -30,6 +30,7 @@ from raftd.client.errors import NO_ROOM_ERRORS
 from raftd.client.retry import Duration, Retry, to_seconds
 from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.client.url import parse_addresses, url_or_default
+from raftd.client.url_parameters import to_absolute
 from raftd.client.verdicts import is_failure
 from raftd.errors import RaftdError
 from raftd.limits import MAX_CREDIT, MAX_SILENCE_S, MIN_SILENCE_S
@@ -49,8 +50,10 @@ def _disconnect_forked() -> None:
 
     Otherwise, the connections would stay open after the parent has exited. The descriptors are
     redirected to /dev/null rather than freed, because the objects that own them will close them.
+    This happens only once: a daemon closes all descriptors, and reuses their numbers.
     """
     connected = [number for driver in _drivers if (number := driver._fileno()) >= 0]
+    _drivers.clear()
     if connected:
         with open(os.devnull, "r+b", buffering=0) as null:
             for number in connected:
@@ -103,10 +106,12 @@ class Driver(ABC):
         self._tls = parse_tls_files(url_or_default(url))
         if self._tls is not None:
             self._check_tls(self._tls)
+            self._tls = TlsFiles(*(path and to_absolute(path) for path in self._tls))
         self._credentials = parse_credentials(url_or_default(url))
         self._timeout_s = timeout
         self._background_calls = 0  # number of pending calls with `wait=False`
         self._interrupted_ids: deque[int] = deque(maxlen=MAX_CREDIT)  # of recent `with` blocks
+        self._abandoned: dict[Subscription, object] = {}  # see `_end_with`
         self._pid = os.getpid()
         _drivers.add(self)
 
@@ -144,6 +149,16 @@ class Driver(ABC):
     def _fileno(self) -> int:
         """Return the file descriptor of the connection, or -1 if there is no connection."""
 
+    def _adopt(self) -> None:
+        """Make the client belong to this process, with a separate session.
+
+        Servers such as twistd and gunicorn can fork after the client was created. Children with the
+        same token would share a session, and receive the replies to each other's puts.
+        """
+        self._pid = os.getpid()
+        self.core.renew_identity(self._client_name)
+        _drivers.add(self)
+
     def _check_tls(self, files: TlsFiles) -> None:
         """Raise ValueError if the TLS files are unusable. They are reloaded for each connection."""
         files.context()
@@ -173,6 +188,8 @@ class Driver(ABC):
 
     def _queue_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Prepare a call for the next `_flush`."""
+        if self._abandoned:
+            self._end_abandoned()
         now_s, operation, reservation = self._now_s, call.operation, call.reservation
         max_wait_s = inf if call.wait_s is None else call.wait_s
         deadline_s = now_s + self._timeout_s + max_wait_s
@@ -297,6 +314,22 @@ class Driver(ABC):
         """Release jobs that were reserved but not returned to the program."""
         for reservation in self._find_reservations(jobs):
             self._release_if_held(reservation)
+
+    def _subscribe(self, subscription: Subscription, now_s: float) -> None:
+        self._end_abandoned()
+        self.core.subscribe(subscription, now_s)
+
+    def _end_with(self, iterator: object, subscription: Subscription) -> None:
+        """End a subscription at the first call or tick after its iterator has been freed.
+
+        The garbage collector can run in any thread, in the middle of the core, or while a lock is
+        held. The callback therefore only adds a key, which a signal cannot interrupt either.
+        """
+        subscription.iterator = ref(iterator, partial(self._abandoned.setdefault, subscription))
+
+    def _end_abandoned(self) -> None:
+        while self._abandoned:
+            self._unsubscribe(self._abandoned.popitem()[0])
 
     def _take(self, subscription: Subscription, job_type: JobType[T]) -> T | None:
         """Return the next prefetched job, or None. Raises RaftdError if the subscription failed."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from functools import partial
+from functools import cache, partial
+from typing import Any
 
 from twisted.application import service
 from twisted.internet import defer
@@ -12,14 +13,16 @@ from twisted.logger import Logger
 from raftd.common.addresses import format_address
 from raftd.common.clock import Reactor
 from raftd.node.config import NodeConfig
-from raftd.node.peers.dialling import find_peers_to_dial
+from raftd.node.peers.dialling import find_peers_to_dial, find_peers_to_probe
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.server.network import Network
-from raftd.server.peer.protocol import PeerService, PeerTransport, dial
+from raftd.server.peer.protocol import PeerFactory, PeerService, PeerTransport, dial
 from raftd.server.runtime.periodic import PollingService
 
 #: Seconds between log messages while no leader is known.
 NO_LEADER_REMINDER_S = 10.0
+#: Seconds between attempts to reach a member that has not connected to this node.
+PROBE_S = 5.0
 #: Seconds that a removed node keeps running, so that its peers learn that the removal is committed.
 REMOVAL_GRACE_S = 0.5
 
@@ -44,7 +47,10 @@ class Links(service.MultiService):
         self._network = network
         self._reactor = reactor
         self._diallers: dict[int, tuple[MemberAddress, PeerService]] = {}
+        # An endpoint remembers whether to try TLS or plain text next.
+        self._find_probe_endpoint = cache(self._create_endpoint)
         PollingService(reactor, NO_LEADER_REMINDER_S, self._log_no_leader).setServiceParent(self)
+        PollingService(reactor, PROBE_S, self._probe_members).setServiceParent(self)
 
     def startService(self) -> None:
         super().startService()
@@ -63,21 +69,33 @@ class Links(service.MultiService):
                 self._reactor.callLater(delay_s, self._stop_dialling, dialler)
         for peer, address in wanted.items():
             if peer not in self._diallers:
-                opened = partial(self._peers.connection_count, peer)
-                endpoint = self._network.create_endpoint(address, opened)
+                endpoint = self._create_endpoint(peer, address)
                 dialler = dial(self._peers, peer, endpoint, self._reactor)
                 dialler.setServiceParent(self)
                 self._diallers[peer] = (address, dialler)
+
+    def _create_endpoint(self, peer: int, address: MemberAddress) -> Any:
+        return self._network.create_endpoint(address, partial(self._peers.connection_count, peer))
 
     def _stop_dialling(self, dialler: PeerService) -> None:
         if dialler.parent is not None:  # this node may have stopped in the meantime
             defer.maybeDeferred(dialler.disownServiceParent)
 
+    async def _probe_members(self) -> None:
+        """Connect once to each member that has not connected to this node.
+
+        A lost connection is not reopened, so it cannot displace the member's own repeatedly.
+        """
+        peers = self._peers
+        configuration = peers.node.raft.membership.latest
+        for peer, address in find_peers_to_probe(self._config, configuration).items():
+            if self.running and not peers.is_connected(peer):
+                endpoint = self._find_probe_endpoint(peer, address)
+                await endpoint.connect(PeerFactory(peers, peer)).addErrback(lambda failure: None)
+
     def _check_own_address(self, configuration: Configuration) -> None:
-        known, own = (
-            configuration.addresses.get(self._node_id),
-            self._config.addresses[self._node_id],
-        )
+        known = configuration.addresses.get(self._node_id)
+        own = self._config.addresses[self._node_id]
         if known is not None and (known.host, known.peer) != (own.host, own.peer):
             self._log.warn(
                 "this node may be unreachable: its registered address is {known}, but it "

@@ -7,6 +7,7 @@ immediately or later.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, cast
 from urllib.parse import unquote
@@ -58,6 +59,9 @@ _HTTP_1_1 = b"HTTP/1.1"
 class HttpRequest:
     """A request. `parts` are the percent-decoded path segments."""
 
+    #: The body of the 503 when the node stops, for an API that does not use problem documents.
+    stopping_body: object = None
+
     def __init__(
         self, channel: SiteConnection, method: bytes, target: bytes, headers: Headers, body: bytes
     ) -> None:
@@ -93,7 +97,6 @@ class HttpRequest:
 
     @property
     def is_cross_site(self) -> bool:
-        """Whether this is a cross-site request."""
         return self._may_be_browser and is_cross_site(
             self.method, self.header, self.channel.site.names
         )
@@ -220,8 +223,6 @@ def _split_path(target: bytes) -> list[str]:
 
 
 class StreamedReply:
-    """A streamed reply."""
-
     def __init__(self, channel: SiteConnection, is_chunked: bool) -> None:
         self._channel = channel
         self._is_chunked = is_chunked
@@ -554,39 +555,33 @@ class SiteConnection(http.HTTPChannel):
         self.site.limiter.release(self.host)
 
 
+@dataclass(eq=False)
 class Site(ServerFactory):
     """The HTTP listener. `handler` receives every request. `node` must be set before the reactor
     runs."""
 
     noisy = False
-    node: Node
 
-    def __init__(
-        self,
-        clock: Clock,
-        limiter: ConnectionLimiter,
-        context: ServerContext,
-        authentication: Authentication,
-        handler: Handler,
-        names: frozenset[str],
-    ) -> None:
-        """`names` are the cluster's host names, normalized by `origin.host_name`."""
-        self.clock = clock
-        self.context = context
-        self.limiter = limiter
-        self.authentication = authentication
-        self.handler = handler
-        self.names = names
-        self.channels: set[SiteConnection] = set()
-        #: The total size of incomplete request bodies.
-        self.buffered_body_bytes = 0
+    clock: Clock
+    limiter: ConnectionLimiter
+    context: ServerContext
+    authentication: Authentication
+    handler: Handler
+    #: The cluster's host names, normalized by `csrf.host_name`.
+    names: frozenset[str]
+    node: Node = field(init=False, repr=False)
+    channels: set[SiteConnection] = field(default_factory=set)
+    #: The total size of incomplete request bodies.
+    buffered_body_bytes: int = 0
 
     def stop(self) -> None:
         """Reply to all pending requests with a `stopping` error."""
         for channel in list(self.channels):
             self.limiter.forget(channel)
-            if channel.call is not None:
-                channel.call.problem("stopping")
+            if (call := channel.call) is not None and call.stopping_body is not None:
+                call.reply_json(503, call.stopping_body)
+            elif call is not None:
+                call.problem("stopping")
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
         host = getattr(addr, "host", None)

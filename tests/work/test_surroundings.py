@@ -1,0 +1,112 @@
+"""A worker copes with unusual exceptions, and with the state of its process and its machine."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import sys
+from dataclasses import dataclass
+from unittest.mock import Mock
+
+import pytest
+
+from raftd.client.calls import arguments
+from raftd.testing import make_async_job, make_job
+from raftd.work import signals, supervisor
+from raftd.work.commands.runner import CommandRunner
+from raftd.work.outcome import Attempt
+from raftd.work.startup import launch
+from raftd.work.tracebacks import sanitize_traceback
+
+
+class ResponseError(Exception):
+    def __getattr__(self, name):
+        return {"status": 500}[name]
+
+
+def test_exception_that_cannot_be_formatted_keeps_its_frames():
+    """Python 3.11 lets the KeyError for `__notes__` escape."""
+    try:
+        raise ResponseError("down\nforged")
+    except ResponseError:
+        record = logging.makeLogRecord({"exc_info": sys.exc_info()})
+    stored = arguments.traceback(record.exc_info[1])
+    assert sanitize_traceback(record)
+    for text in (stored, record.exc_text):
+        assert "raise ResponseError" in text
+        assert "ResponseError: down" in text
+    assert "\nforged" not in record.exc_text
+
+
+def test_stop_signal_that_is_delivered_twice_counts_once(monkeypatch):
+    handlers, received, clock = {}, [], Mock()
+    monkeypatch.setattr(signals, "signal", Mock(signal=handlers.__setitem__))
+    monkeypatch.setattr(signals, "_registered", [signal.SIGTERM])
+    monkeypatch.setattr(signals, "time", clock, raising=False)
+    signals.handle_stop_signals(lambda number: received.append(clock.monotonic()))
+    term, interrupt = signal.SIGTERM, signal.SIGINT
+    for now_s, number in (0, term), (0.01, term), (0.02, interrupt), (0.5, term):
+        clock.monotonic.return_value = now_s
+        handlers[number](number, None)
+    assert received == [0, 0.02, 0.5]
+
+
+def test_supervisor_retries_if_a_fork_fails_while_processes_run(monkeypatch, capsys):
+    monkeypatch.setattr(os, "fork", Mock(side_effect=BlockingIOError("too many processes")))
+    processes, lineage = supervisor.Processes(0, Mock(), Mock(concurrency=1)), []
+    processes._running[1] = Mock()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+    try:
+        processes._start(lineage)
+    finally:
+        assert signal.pthread_sigmask(signal.SIG_SETMASK, mask) == mask
+    assert [pending for _, pending in processes._starts] == [lineage]
+    assert "too many processes" in capsys.readouterr().err
+    processes._running.clear()
+    with pytest.raises(BlockingIOError):
+        processes._start(lineage)
+
+
+def test_commands_have_a_status_although_the_parent_ignored_sigchld():
+    former = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    try:
+        CommandRunner(["false"])
+        assert os.waitstatus_to_exitcode(os.system("exit 3")) == 3
+    finally:
+        signal.signal(signal.SIGCHLD, former)
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    status: int
+
+
+def test_frozen_exception_is_the_error_of_its_attempt():
+    def work(job):
+        raise FrozenError(500)
+
+    attempt = Attempt(make_job())
+    attempt.call(work)
+    assert attempt.error == FrozenError(500)
+    assert attempt.error.__traceback__.tb_frame.f_code is work.__code__
+
+
+def test_modules_are_found_after_a_function_changes_directory(monkeypatch, tmp_path):
+    (tmp_path / "imported_late.py").touch()
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    monkeypatch.chdir(tmp_path)
+    find_spec = launch._load_function("importlib.util:find_spec")
+    monkeypatch.chdir(tmp_path.parent)
+    assert find_spec("imported_late") is not None
+
+
+def test_async_function_that_returns_a_coroutine_fails():
+    async def work(job):
+        return asyncio.sleep(0)
+
+    attempt = Attempt(make_async_job())
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        runner.run(attempt.call_async(work, attempt.job, Mock()))
+    assert "coroutine object that will never be run" in str(attempt.error)
