@@ -238,8 +238,7 @@ class Tasks:
     def _abandon(self, attempt: Attempt) -> None:
         """Stop waiting for the task and the threads of an attempt, if they are still running."""
         description = attempt.describe_stuck(self._options.stop_timeout_s)
-        for thread in self._executor.find_threads(attempt):
-            self._abandoned.add(thread, description, partial(self._executor.runs, thread, attempt))
+        self._executor.abandon_threads(attempt, self._abandoned, description)
         if (task := attempt.task) is not None and attempt in self._calls:
             self._tasks.discard(self._calls[attempt])
             self._call_ended(attempt)

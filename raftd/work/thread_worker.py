@@ -17,6 +17,7 @@ from raftd.errors import RaftdError
 from raftd.work.bridge import run_blocking
 from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
+from raftd.work.loop.executor import AttemptExecutor
 from raftd.work.loop.own_tasks import call_in_loop, run_loop
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
 from raftd.work.outcome import Attempt
@@ -60,6 +61,7 @@ class Threads:
         self._functions = functions
         self._async_tubes = {tube for tube, function in functions.items() if is_async(function)}
         self._loop = asyncio.new_event_loop() if self._async_tubes else None
+        self._executor = AttemptExecutor()
         self._client = Client(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
         self._failure_log = FailureLog(self._client)
         self._source: JobSource
@@ -67,6 +69,8 @@ class Threads:
         self._running: set[Attempt] = set()
         #: Attempts whose function has not returned. The thread that removes an attempt reports it.
         self._calls: dict[Attempt, threading.Thread] = {}
+        #: Stopped attempts whose `async def` function has ended, but may have left threads running.
+        self._interrupted: set[Attempt] = set()
         #: Times by which the functions that must stop have to return.
         self._deadlines_s: dict[Attempt, float] = {}
         #: Times at which the deletes are repeated for whose results the cluster had no room.
@@ -82,8 +86,8 @@ class Threads:
 
     @property
     def has_stuck_calls(self) -> bool:
-        """Whether an abandoned function is still running."""
-        return self._abandoned.is_any_stuck
+        """Whether an abandoned function, or a thread of a cancelled task, is still running."""
+        return self._abandoned.is_any_stuck or self._executor.has_interrupted_calls
 
     @property
     def _is_stopping(self) -> bool:
@@ -99,6 +103,7 @@ class Threads:
         options.log_start()
         failure_logger = _start_daemon(self._log_consequences)
         if self._loop is not None:
+            self._loop.set_default_executor(self._executor)
             _start_daemon(partial(run_loop, self._loop, asyncio.sleep(inf)))
         self._source = JobSource(self._client, options, self._heartbeat, self._start_thread)
         try:
@@ -175,15 +180,21 @@ class Threads:
         timeout_s = self._options.stop_timeout_s
         self._deadlines_s = {
             attempt: self._deadlines_s.get(attempt, now_s + timeout_s)
-            for attempt in list(self._calls)
+            for attempt in [*self._calls, *self._interrupted]
             if attempt.stop_reason
         }
         for attempt, deadline_s in self._deadlines_s.items():
-            if now_s >= deadline_s and (thread := self._calls.pop(attempt, None)):
+            if now_s < deadline_s:
+                continue
+            description = attempt.describe_stuck(timeout_s)
+            self._interrupted.discard(attempt)
+            self._executor.abandon_threads(attempt, self._abandoned, description)
+            if thread := self._calls.pop(attempt, None):
                 self._heartbeat.call_ended(attempt)
                 self._threads.remove(thread)
-                description = attempt.describe_stuck(timeout_s)
                 self._abandoned.add(attempt.task or thread, description, thread.is_alive)
+                if self._loop is not None:
+                    self._loop.call_soon_threadsafe(attempt.interrupt)
                 self._start_thread(attempt)
 
     def _fail_calls(self, error: BaseException) -> None:
@@ -244,6 +255,8 @@ class Threads:
             attempt.call(function)
         if self._calls.pop(attempt, None) is None:
             return False
+        if job.tube in self._async_tubes and attempt.stop_reason:
+            self._interrupted.add(attempt)
         self._heartbeat.call_ended(attempt)
         self._report(attempt, has_returned=True)
         return True

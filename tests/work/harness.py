@@ -152,7 +152,7 @@ async def work_async(job):
     odd(job.text)
     await end_badly(job.text)
     if job.text == "thread":
-        await asyncio.to_thread(time.sleep, 600)
+        await asyncio.to_thread(lambda: note("in a thread") or time.sleep(600))
     if job.text == "convert":
         try:
             await asyncio.sleep(600)

@@ -130,3 +130,14 @@ def test_stuck_calls_delay_neither_other_jobs_nor_the_exit(queue, workers):
     tasks.read_until(": abandoned, ")
     workers.wait_for("done last")
     assert (workers.stop(tasks)[0], workers.wait(threads)[0]) == (0, 0)
+
+
+def test_mixed_worker_abandons_the_threads_of_async_functions(queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    ids = queue.put_many(workers.tube, ["thread"] * MAX_ABANDONED)
+    options = "--threads", str(MAX_ABANDONED), "--stop-timeout", "0"
+    process = workers.start("tasks:work_async", f"{workers.tube}.other=tasks:work", *options)
+    workers.wait_for("in a thread", MAX_ABANDONED)
+    queue.cancel_many(ids)
+    log = process.read_until(f"exited with status {STUCK_STATUS}; restarting it")
+    assert f"{MAX_ABANDONED} functions have not returned" in log

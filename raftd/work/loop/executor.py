@@ -6,12 +6,13 @@ import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any, TypeVar
 
 from raftd.client.asynchronous import AsyncJob
 from raftd.client.brokers.follow_ups import current_attempt
 from raftd.work.outcome import Attempt, FunctionAttempt
-from raftd.work.stuck_calls import MAX_ABANDONED
+from raftd.work.stuck_calls import MAX_ABANDONED, AbandonedCalls
 
 T = TypeVar("T")
 
@@ -42,9 +43,11 @@ class AttemptExecutor(ThreadPoolExecutor):
 
         return super().submit(call)
 
-    def find_threads(self, attempt: Attempt) -> list[threading.Thread]:
-        """Return the threads that are running a call for `attempt`."""
-        return [thread for thread in self._jobs.copy() if self.runs(thread, attempt)]
+    def abandon_threads(self, attempt: Attempt, calls: AbandonedCalls, description: str) -> None:
+        """Add the threads that are running a call for `attempt` to `calls`."""
+        for thread in self._jobs.copy():
+            if self._runs(thread, attempt):
+                calls.add(thread, description, partial(self._runs, thread, attempt))
 
-    def runs(self, thread: threading.Thread, attempt: Attempt) -> bool:
+    def _runs(self, thread: threading.Thread, attempt: Attempt) -> bool:
         return self._jobs.get(thread) is attempt.job
