@@ -18,27 +18,19 @@ from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.loop.executor import AttemptExecutor
 from raftd.work.loop.own_tasks import start_own_task
-from raftd.work.options import (
-    REPORT_TIMEOUT_S,
-    JobFunction,
-    WorkOptions,
-    exit_later,
-    exit_now,
-    log,
-)
+from raftd.work.loop.watchdog import watch_loop
+from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, exit_later, exit_now
 from raftd.work.outcome import Attempt
 from raftd.work.recycling import Recycling
 from raftd.work.reserving.source import JobSource
 from raftd.work.signals import handle_stop_signals, start_background_thread
-from raftd.work.stuck_calls import RESTART_ADVICE, STUCK_STATUS, AbandonedCalls, format_stack
+from raftd.work.stuck_calls import STUCK_STATUS, AbandonedCalls
 
 #: Seconds to wait for cancelled tasks after the grace period, and after a second signal.
 _CANCEL_TIMEOUT_S = 3.0
 _FORCED_EXIT_TIMEOUT_S = 0.5
 #: Seconds that a task has to end after it was cancelled for the second time.
 _ABANDON_DELAY_S = 1.0
-#: Seconds between checks for a blocked event loop, and the minimum time that it has to respond.
-_LOOP_CHECK_S = 1.0
 
 
 class Tasks:
@@ -86,7 +78,11 @@ class Tasks:
         loop = asyncio.get_running_loop()
         loop.set_default_executor(self._executor)
         handle_stop_signals(lambda number: self._signal(loop, number))
-        start_background_thread(partial(self._watch_loop, loop))
+        thread, timeout_s = threading.main_thread(), self._options.stop_timeout_s
+        on_blocked = partial(exit_now, STUCK_STATUS)
+        start_background_thread(
+            partial(watch_loop, loop, thread, self._calls, timeout_s, on_blocked)
+        )
         start_background_thread(self._schedule_exits)
         self._options.log_start()
         async with self._client:
@@ -132,22 +128,6 @@ class Tasks:
     def _schedule_exits(self) -> None:
         while True:
             exit_later(*self._exits.get())
-
-    def _watch_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Exit if the event loop stays blocked after a time limit. This runs in its own thread."""
-        timeout_s = max(self._options.stop_timeout_s, _LOOP_CHECK_S)
-        while not loop.is_closed():
-            time.sleep(_LOOP_CHECK_S)  # a blocked loop sends no event
-            if any(attempt.is_overdue for attempt in self._calls.copy()):
-                responded = threading.Event()
-                with suppress(RuntimeError):  # the loop has just been closed
-                    loop.call_soon_threadsafe(responded.set)
-                    if not responded.wait(timeout_s):
-                        log.error(
-                            f"the event loop is still blocked {timeout_s:g} s after a time limit; "
-                            f"{RESTART_ADVICE}\n{format_stack(threading.main_thread())}"
-                        )
-                        exit_now(STUCK_STATUS)
 
     async def _wait_for_tasks(self, seconds: float, *signals: asyncio.Task[Any]) -> None:
         """Wait up to `seconds` for all tasks to finish or for one of `signals` to arrive."""

@@ -19,6 +19,7 @@ from raftd.work.failure_log import FailureLog
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.loop.executor import AttemptExecutor
 from raftd.work.loop.own_tasks import call_in_loop, run_loop
+from raftd.work.loop.watchdog import watch_loop
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
 from raftd.work.outcome import Attempt
 from raftd.work.recycling import Recycling
@@ -69,6 +70,9 @@ class Threads:
         self._running: set[Attempt] = set()
         #: Attempts whose function has not returned. The thread that removes an attempt reports it.
         self._calls: dict[Attempt, threading.Thread] = {}
+        #: Attempts whose `async def` function has not ended, even if it was abandoned.
+        self._async_calls: set[Attempt] = set()
+        self._loop_blocked = threading.Event()
         #: Stopped attempts whose `async def` function has ended, but may have left threads running.
         self._interrupted: set[Attempt] = set()
         #: Times by which the functions that must stop have to return.
@@ -90,8 +94,8 @@ class Threads:
         return self._abandoned.is_any_stuck or self._executor.has_interrupted_calls
 
     @property
-    def _is_stopping(self) -> bool:
-        return bool(self._signals) or self._abandoned.is_full
+    def _needs_restart(self) -> bool:
+        return self._abandoned.is_full or self._loop_blocked.is_set()
 
     def run(self) -> int:
         """Run until a stop signal arrives, the burst ends or the process is due for recycling.
@@ -103,12 +107,11 @@ class Threads:
         options.log_start()
         failure_logger = _start_daemon(self._log_consequences)
         if self._loop is not None:
-            self._loop.set_default_executor(self._executor)
-            _start_daemon(partial(run_loop, self._loop, asyncio.sleep(inf)))
+            self._start_loop(self._loop)
         self._source = JobSource(self._client, options, self._heartbeat, self._start_thread)
         try:
             self._source.adjust()
-            self._wait(lambda: self._is_stopping)
+            self._wait(lambda: bool(self._signals) or self._needs_restart)
             self._source.stop()
             options.log_stop(len(self._running))
             deadline_s = time.monotonic() + options.grace_s
@@ -122,6 +125,12 @@ class Threads:
             self._failures.put(None)
             failure_logger.join(timeout_s)
             _start_daemon(self._client.close).join(timeout_s)
+
+    def _start_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        loop.set_default_executor(self._executor)
+        thread = _start_daemon(partial(run_loop, loop, asyncio.sleep(inf)))
+        timeout_s, on_blocked = self._options.stop_timeout_s, self._loop_blocked.set
+        _start_daemon(partial(watch_loop, loop, thread, self._async_calls, timeout_s, on_blocked))
 
     def _start_thread(self, abandoned: Attempt | None = None) -> None:
         name = f"worker {next(self._thread_numbers)}"
@@ -210,7 +219,7 @@ class Threads:
             attempt.warn("released because the worker is stopping")
         if len(self._signals) > 1:
             return 128 + self._signals[1]
-        if self._abandoned.is_full and not self._signals:
+        if self._needs_restart and not self._signals:
             return STUCK_STATUS
         return 1 if self._running else 0
 
@@ -236,7 +245,7 @@ class Threads:
             self._events.put(threading.current_thread())
 
     def _next_job(self) -> Job | None:
-        if self._abandoned.is_full or not self._recycling.allow_reserve():
+        if self._needs_restart or not self._recycling.allow_reserve():
             return None
         job: Job | None = self._source.reserve()
         if job is not None and self._recycling.check_jobs():
@@ -250,7 +259,9 @@ class Threads:
         self._heartbeat.call_started(attempt)
         self._calls[attempt] = threading.current_thread()
         if self._loop is not None and job.tube in self._async_tubes:
+            self._async_calls.add(attempt)
             call_in_loop(self._loop, attempt.call_bridged(function))
+            self._async_calls.remove(attempt)
         else:
             attempt.call(function)
         if self._calls.pop(attempt, None) is None:

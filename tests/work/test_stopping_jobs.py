@@ -141,3 +141,18 @@ def test_mixed_worker_abandons_the_threads_of_async_functions(queue, workers):
     queue.cancel_many(ids)
     log = process.read_until(f"exited with status {STUCK_STATUS}; restarting it")
     assert f"{MAX_ABANDONED} functions have not returned" in log
+
+
+@pytest.mark.load
+def test_mixed_worker_with_a_blocked_event_loop_finishes_ordinary_jobs_and_restarts(queue, workers):
+    other = f"{workers.tube}.other"
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    ordinary = queue.put(other, "wait a")
+    options = "--threads", "2", "--stop-timeout", "0"
+    process = workers.start("tasks:work_async", f"{other}=tasks:work", *options)
+    workers.wait_for("begun wait a")
+    queue.put(workers.tube, "block", time_limit=1)
+    process.read_until("the event loop is still blocked")
+    workers.note("go a")
+    log = process.read_until(f"exited with status {STUCK_STATUS}; restarting it")
+    assert f"job {ordinary} in tube {other}: done, " in log
