@@ -156,3 +156,11 @@ def test_mixed_worker_with_a_blocked_event_loop_finishes_ordinary_jobs_and_resta
     workers.note("go a")
     log = process.read_until(f"exited with status {STUCK_STATUS}; restarting it")
     assert f"job {ordinary} in tube {other}: done, " in log
+
+
+def test_mixed_worker_cancels_a_stuck_task_again(queue, workers):
+    id = queue.put(workers.tube, "stubborn")
+    workers.start("tasks:work_async", f"{workers.tube}.other=tasks:work", "--stop-timeout", "0.1")
+    workers.wait_for("begun stubborn")
+    queue.cancel(id)
+    workers.wait_for("not cancelled", 2)
