@@ -130,3 +130,37 @@ def test_stuck_calls_delay_neither_other_jobs_nor_the_exit(queue, workers):
     tasks.read_until(": abandoned, ")
     workers.wait_for("done last")
     assert (workers.stop(tasks)[0], workers.wait(threads)[0]) == (0, 0)
+
+
+def test_mixed_worker_abandons_the_threads_of_async_functions(queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    ids = queue.put_many(workers.tube, ["thread"] * MAX_ABANDONED)
+    options = "--threads", str(MAX_ABANDONED), "--stop-timeout", "0"
+    process = workers.start("tasks:work_async", f"{workers.tube}.other=tasks:work", *options)
+    workers.wait_for("in a thread", MAX_ABANDONED)
+    queue.cancel_many(ids)
+    log = process.read_until(f"exited with status {STUCK_STATUS}; restarting it")
+    assert f"{MAX_ABANDONED} functions have not returned" in log
+
+
+@pytest.mark.load
+def test_mixed_worker_with_a_blocked_event_loop_finishes_ordinary_jobs_and_restarts(queue, workers):
+    other = f"{workers.tube}.other"
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    ordinary = queue.put(other, "wait a")
+    options = "--threads", "2", "--stop-timeout", "0"
+    process = workers.start("tasks:work_async", f"{other}=tasks:work", *options)
+    workers.wait_for("begun wait a")
+    queue.put(workers.tube, "block", time_limit=1)
+    process.read_until("the event loop is still blocked")
+    workers.note("go a")
+    log = process.read_until(f"exited with status {STUCK_STATUS}; restarting it")
+    assert f"job {ordinary} in tube {other}: done, " in log
+
+
+def test_mixed_worker_cancels_a_stuck_task_again(queue, workers):
+    id = queue.put(workers.tube, "stubborn")
+    workers.start("tasks:work_async", f"{workers.tube}.other=tasks:work", "--stop-timeout", "0.1")
+    workers.wait_for("begun stubborn")
+    queue.cancel(id)
+    workers.wait_for("not cancelled", 2)
