@@ -57,6 +57,8 @@ class _JobKey(NamedTuple):
 
     id: int
     token: int
+    #: Whether the task's retry has been stored. Running the task again would duplicate it.
+    is_retried: bool = False
 
 
 def _find_job(request: Any) -> _JobKey | None:
@@ -136,7 +138,8 @@ def _task_received(sender: Any, request: Any, **options: Any) -> None:
     # Report the pool size, so that prefetched tasks incur no failed attempt in a crash.
     has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order
     channel.set_concurrency(MAX_PREFETCH if has_rate_limits else find_size(sender.pool))
-    job = _JobKey(*map(int, request.message.delivery_tag.split(".")))
+    id, token = map(int, request.message.delivery_tag.split("."))
+    job = _JobKey(id, token)
     request.request_dict["properties"] = {**request.message.properties, "raftd_job": job}
     # Unlike callbacks in the instance, subclasses create no reference cycle.
     request_class: Any = type(request)
@@ -170,6 +173,8 @@ def _task_ended(sender: Any, state: str | None, retval: object, **options: Any) 
     if job is None or attempt is None:
         return
     current_attempt.set(None)
+    if attempt.retry_id:  # `_internal_error_raised` can follow, and reads the same properties
+        job = sender.request.properties["raftd_job"] = job._replace(is_retried=True)
     if isinstance(retval, EncodeError) and _has_next_tasks(sender.request):
         _keep(sender, job, retval)
     # In other states, the task has handled the error, or its retry has been stored.
@@ -189,7 +194,7 @@ def _keep(task: Any, job: _JobKey, error: BaseException) -> None:
     if not task.acks_late:
         return
     text = report_unpublished(job.id, error)
-    method = fail_job if is_temporary(error) else Client.bury
+    method = fail_job if is_temporary(error) and not job.is_retried else Client.bury
     previous = current_attempt.set(TaskAttempt())  # so that the calls outlast an outage
     try:
         while True:

@@ -1,8 +1,13 @@
-"""Test the acknowledgement of a task that its worker cancels, as in a cold shutdown."""
+"""Test how a worker finishes the job of a task that does not end normally."""
 
-from unittest.mock import Mock
+from contextvars import copy_context
+from unittest.mock import MagicMock, Mock
+from warnings import catch_warnings
 
 import pytest
+
+from raftd.client import Client, TubeFull
+from raftd.client.brokers.follow_ups import current_attempt, record_errors
 
 celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
 gevent = pytest.importorskip("gevent", reason="requires gevent: pip install gevent")
@@ -47,3 +52,31 @@ def test_task_finishes_if_its_pool_cannot_cancel_it():
     request, pool = receive(trace), BasePool()
     apply_target(trace, callback=request.on_success, accept_callback=request.on_accepted)
     assert request.message.channel.basic_ack.called
+
+
+@pytest.mark.parametrize("retry_id", [0, 9])
+@pytest.mark.parametrize("place", ["body", "on_retry"])
+def test_task_does_not_run_again_if_its_retry_is_stored(monkeypatch, place, retry_id):
+    from celery.app.trace import build_tracer
+
+    from raftd.celery import signals
+
+    def publish(*arguments):
+        with record_errors():
+            raise TubeFull("the tube is full")
+
+    def run():
+        current_attempt.get().retry_id = retry_id
+        if place == "body":
+            publish()
+        raise celery.exceptions.Retry
+
+    monkeypatch.setattr(signals, "persist", persist := Mock())
+    app = celery.Celery(set_as_current=False)
+    app.connection_for_read = MagicMock()
+    task = app.task(run, acks_late=True, shared=False, on_retry=publish)
+    request = {"id": "task", "properties": {"raftd_job": signals._JobKey(1, 2)}}
+    with catch_warnings(action="ignore"):  # Celery warns of an exception in a handler
+        copy_context().run(build_tracer(task.name, task, app=app), "task", (), {}, request)
+    ((_, finish),) = (call.args for call in persist.call_args_list)
+    assert finish.func == (Client.bury if retry_id else signals.fail_job)
