@@ -9,6 +9,7 @@ from typing import Any
 
 from billiard.einfo import ExceptionInfo
 from celery.concurrency import prefork
+from celery.exceptions import Reject, WorkerShutdown, WorkerTerminate
 
 log = logging.getLogger("raftd.celery")
 
@@ -44,7 +45,7 @@ def _apply(
     apply: Callable[..., Any], trace: Any, *arguments: Any, callback: Any, **options: Any
 ) -> Any:
     on_return = partial(_task_returned, callback)
-    return apply(partial(_trace, trace), *arguments, callback=on_return, **options)
+    return apply(partial(_trace, trace, on_return), *arguments, callback=on_return, **options)
 
 
 def _task_returned(callback: Callable[..., Any], result: Any) -> Any:
@@ -56,14 +57,18 @@ def _task_returned(callback: Callable[..., Any], result: Any) -> Any:
     return callback((1, result, 0.0) if isinstance(result, ExceptionInfo) else result)
 
 
-def _trace(trace: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+def _trace(
+    trace: Callable[..., Any], on_return: Callable[..., Any], *arguments: Any, **options: Any
+) -> Any:
     """Run a task, and return an exception from Celery's own code as the task's failure.
 
     Only `prefork` handles such an exception. `solo` exits, and the other pools keep the message.
     """
     try:
         return trace(*arguments, **options)
-    except MemoryError:
+    except (MemoryError, WorkerShutdown, WorkerTerminate) as error:
+        # The pool reports no outcome for these exceptions, and may stop the worker.
+        on_return(ExceptionInfo((Reject, Reject(repr(error), requeue=True), error.__traceback__)))
         raise
     except Exception:  # result backends and signal handlers can raise any exception
         log.exception("could not process the outcome of a task")

@@ -80,3 +80,20 @@ def test_task_does_not_run_again_if_its_retry_is_stored(monkeypatch, place, retr
         copy_context().run(build_tracer(task.name, task, app=app), "task", (), {}, request)
     ((_, finish),) = (call.args for call in persist.call_args_list)
     assert finish.func == (Client.bury if retry_id else signals.fail_job)
+
+
+@pytest.mark.parametrize("name", ["WorkerShutdown", "WorkerTerminate"])
+def test_task_that_stops_its_worker_is_a_failed_attempt(name):
+    from celery.concurrency.base import apply_target
+
+    from raftd.celery.pools import correct_pool
+
+    def trace():
+        raise getattr(celery.exceptions, name)
+
+    request, pool = receive(trace), Mock(on_apply=apply_target)
+    correct_pool(Mock(pool=pool))
+    with pytest.raises(SystemExit):
+        pool.on_apply(trace, callback=request.on_success, accept_callback=request.on_accepted)
+    message = request.message
+    message.channel.basic_reject.assert_called_once_with(message.delivery_tag, True)
