@@ -18,6 +18,7 @@ Read the files in this order:
 9. `read_ahead.py`: checks the earlier tasks of a workflow in batches, and tolerates outages.
 10. `mingle.py`: lets a starting worker ask the others for the revoked tasks.
 11. `expiry.py`: skips the prefetched tasks whose time to live has elapsed.
+12. `invalid.py`: buries the messages that a worker cannot read.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from kombu.exceptions import EncodeError
 
 from raftd.celery.acknowledgements import add_acknowledgements
 from raftd.celery.expiry import add_expiry_check
+from raftd.celery.invalid import bury_invalid_messages
 from raftd.celery.pools import correct_pool, find_size
 from raftd.celery.reports import add_reports, task_retried, task_revoked
 from raftd.client import Client, RaftdError, StaleToken
@@ -121,6 +122,7 @@ def _worker_started(sender: Any, **options: Any) -> None:
     celery_worker_started.set()
     if _is_raftd(sender.connection.transport):
         correct_pool(sender)
+        bury_invalid_messages(sender)
         signals.task_revoked.connect(partial(_task_revoked, ref(sender)), weak=False)
 
 
@@ -135,6 +137,7 @@ def _task_received(sender: Any, request: Any, **options: Any) -> None:
     channel = request.message.channel
     if not _is_raftd(getattr(channel, "connection", None)):
         return
+    request.message.raftd_is_task = True
     # Report the pool size, so that prefetched tasks incur no failed attempt in a crash.
     has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order
     channel.set_concurrency(MAX_PREFETCH if has_rate_limits else find_size(sender.pool))

@@ -347,7 +347,8 @@ class Channel(virtual.Channel):
             # Remove the idempotency key, or a republished message would be dropped.
             properties.pop("raftd_key", None)
             properties["delivery_info"]["redelivered"] = job.reserves > 1
-        except (KeyError, TypeError, ValueError) as error:
+            self.decode_body(message.get("body") or "", properties.get("body_encoding"))
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
             log.error("buried job %d in tube %s: not a kombu message", job.id, job.tube)
             self.finish(tag, Job.bury, error)
             return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import time
@@ -213,3 +214,21 @@ def test_prefetched_task_does_not_start_after_its_time_to_live(worker, pool, ack
     assert worker.read("started").split() == ["first", "next"]
     assert worker.queue.reserve("late", timeout=WAIT_S)
     assert "Traceback" not in worker.read("worker.log")
+
+
+def test_messages_that_the_worker_cannot_read_are_buried(worker):
+    properties = {"body_encoding": "base64", "delivery_info": {}}
+    task = {"task": "work", "id": "1"}
+    messages = [
+        ("e25v", task),  # not JSON
+        ("e25v", task | {"compression": "application/x-gzip"}),
+        ("a", task),  # not Base64
+        ("W10=", {"task": "work"}),
+    ]
+    for body, headers in messages:
+        message = {"body": body, "headers": headers, "properties": properties}
+        worker.queue.put("celery", json.dumps(message | {"content-type": "application/json"}))
+    worker.send("healthy")
+    worker.start("--pool=solo", **RECOMMENDED)
+    wait_for(lambda: worker.process.poll() is not None or not worker.count_jobs(), WAIT_S)
+    assert (worker.queue.stats("celery").buried, worker.read("started")) == (4, "healthy\n")
