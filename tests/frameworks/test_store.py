@@ -11,6 +11,7 @@ import pytest
 
 from raftd.client import AsyncClient, Refused, TooLarge
 from raftd.client.brokers import result_store as store_module
+from raftd.client.brokers.bounded_client import BoundedClient
 from raftd.client.brokers.result_store import AsyncResultStore, ResultStore
 from raftd.client.calls import values as value_calls
 from raftd.client.core.core import Core
@@ -155,3 +156,10 @@ def test_asyncio_store_has_the_same_values(node_url, store, name):
             assert await other.get("a") == store.get("a") == b"done"
 
     asyncio.run(run())
+
+
+def test_bounded_view_has_the_state_of_its_client(raftd):
+    view = BoundedClient(raftd, 1)
+    with raftd._lock:  # the I/O thread changes some attributes
+        hidden = {name for name, own in vars(raftd).items() if getattr(view, name) is not own}
+    assert hidden <= {"_socket"}  # the view leaves all I/O to the client

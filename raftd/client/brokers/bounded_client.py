@@ -25,6 +25,7 @@ class BoundedClient(Client):
         self.core = client.core
         self._client = client
         self._limit_s = timeout_s
+        self._lock = client._lock  # the default of the class would take precedence
 
     def __getattr__(self, name: str) -> Any:
         """Share the rest of the client's state."""
