@@ -21,6 +21,7 @@ from kombu.exceptions import EncodeError
 
 from raftd.celery.acknowledgements import add_acknowledgements
 from raftd.celery.expiry import add_expiry_check
+from raftd.celery.invalid import bury_invalid_messages
 from raftd.celery.pools import correct_pool, find_size
 from raftd.celery.reports import add_reports, task_retried, task_revoked
 from raftd.client import Client, RaftdError, StaleToken
@@ -57,6 +58,8 @@ class _JobKey(NamedTuple):
 
     id: int
     token: int
+    #: Whether the task's retry has been stored. Running the task again would duplicate it.
+    is_retried: bool = False
 
 
 def _find_job(request: Any) -> _JobKey | None:
@@ -119,6 +122,7 @@ def _worker_started(sender: Any, **options: Any) -> None:
     celery_worker_started.set()
     if _is_raftd(sender.connection.transport):
         correct_pool(sender)
+        bury_invalid_messages(sender)
         signals.task_revoked.connect(partial(_task_revoked, ref(sender)), weak=False)
 
 
@@ -133,10 +137,12 @@ def _task_received(sender: Any, request: Any, **options: Any) -> None:
     channel = request.message.channel
     if not _is_raftd(getattr(channel, "connection", None)):
         return
+    request.message.raftd_is_task = True
     # Report the pool size, so that prefetched tasks incur no failed attempt in a crash.
     has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order
     channel.set_concurrency(MAX_PREFETCH if has_rate_limits else find_size(sender.pool))
-    job = _JobKey(*map(int, request.message.delivery_tag.split(".")))
+    id, token = map(int, request.message.delivery_tag.split("."))
+    job = _JobKey(id, token)
     request.request_dict["properties"] = {**request.message.properties, "raftd_job": job}
     # Unlike callbacks in the instance, subclasses create no reference cycle.
     request_class: Any = type(request)
@@ -170,6 +176,8 @@ def _task_ended(sender: Any, state: str | None, retval: object, **options: Any) 
     if job is None or attempt is None:
         return
     current_attempt.set(None)
+    if attempt.retry_id:  # `_internal_error_raised` can follow, and reads the same properties
+        job = sender.request.properties["raftd_job"] = job._replace(is_retried=True)
     if isinstance(retval, EncodeError) and _has_next_tasks(sender.request):
         _keep(sender, job, retval)
     # In other states, the task has handled the error, or its retry has been stored.
@@ -189,7 +197,7 @@ def _keep(task: Any, job: _JobKey, error: BaseException) -> None:
     if not task.acks_late:
         return
     text = report_unpublished(job.id, error)
-    method = fail_job if is_temporary(error) else Client.bury
+    method = fail_job if is_temporary(error) and not job.is_retried else Client.bury
     previous = current_attempt.set(TaskAttempt())  # so that the calls outlast an outage
     try:
         while True:
