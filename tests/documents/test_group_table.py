@@ -175,12 +175,14 @@ def test_cancelled_job_counts_until_its_attempt_ends():
     assert group.drain() == [2, 3]
 
 
-def test_replaced_job_joins_the_end():
+@pytest.mark.parametrize(("delay_ms", "order"), [(0, [1, 2, 3]), (100, [2, 3, 1])])
+def test_replaced_job_returns_to_the_front_unless_it_is_delayed(delay_ms, order):
     group = Group(HOLDING, unique=o.Unique("key"))
     group.take()
     group.finish(o.Bury, 1)
-    group.add(unique=o.Unique("key", replaces=True))
-    assert group.drain() == [2, 3, 1]
+    group.add(delay_ms, unique=o.Unique("key", replaces=True))
+    group.later(100)
+    assert group.drain() == order
 
 
 @pytest.mark.parametrize(("policy", "count"), [(ORDERED, 1), (Policy(group_concurrency=2), 2)])
