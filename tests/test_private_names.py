@@ -41,6 +41,7 @@ USED = [
         (
             "_handlingRequest",
             "_networkProducer",
+            "_path",
             "_respondToBadRequestAndDisconnect",
             "_send100Continue",
             "_waitingForTransport",

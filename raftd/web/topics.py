@@ -35,6 +35,7 @@ from raftd.server.context import ServerContext
 from raftd.web.http.exchange import Exchange, SessionPool, has_missed
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import (
+    BadRequest,
     RequiredPermission,
     RouteTree,
     collect_routes,
@@ -48,10 +49,8 @@ from raftd.wire.tube_names import TubeName
 
 #: The deadline for a reply, in seconds. Clients time out after one second.
 TOPIC_TIMEOUT_S = 0.85
-_REASON_CHARACTERS = 200
 _TOO_LARGE = "the message exceeds max_job_size"
 
-_FAILURE_BODY = {"success": False}
 _T = TypeVar("_T")
 
 
@@ -105,21 +104,11 @@ class NodeStatus(msgspec.Struct):
 _SUCCESS_BODY = Success(True)
 
 
-class _Failed(Exception):
-    """An error that becomes a reply with this status and the body `{"success": false}`."""
-
-    def __init__(self, status: int, reason: str = "") -> None:
-        super().__init__(status)
-        self.status = status
-        # The API allows no other fields in the body. The reason can contain client input.
-        self.headers = {"X-Raftd-Error": ascii(reason[:_REASON_CHARACTERS])[1:-1]} if reason else {}
-
-
 def _decode(kind: type[_T], call: HttpRequest) -> _T:
     try:
         return msgspec.json.decode(to_utf8(call.body), type=kind)
     except UNDECODABLE as error:
-        raise _Failed(400, f"body: {describe_error(error)}") from None
+        raise BadRequest(f"body: {describe_error(error)}") from None
 
 
 @dataclass(eq=False)
@@ -137,7 +126,7 @@ class Topics:
         self._routes = RouteTree(collect_routes(self))
 
     async def handles(self, call: HttpRequest) -> bool:
-        """Serve a topic API request. Return whether the request was handled."""
+        """Serve a topic API request. Return whether the request was handled. Raises Rejected."""
         found, parts = self._routes.find(call.parts)
         if not found:
             return False
@@ -145,17 +134,14 @@ class Topics:
         method = "GET" if call.method == "HEAD" and is_status else call.method
         is_change = method == "PUT" or call.parts[0] == "message"  # reading removes a message
         if method not in found:
-            call.reply_json(405, _FAILURE_BODY, {"Allow": ", ".join(found)})
-        elif is_change and call.is_cross_site:
-            call.reply_json(403, _FAILURE_BODY)
-        elif self.leader_only and not is_status and not self.node.raft.is_leader:
+            raise Rejected("no-such-method", headers={"Allow": ", ".join(found)})
+        if is_change and call.is_cross_site:
+            raise Rejected("cross-site")
+        if self.leader_only and not is_status and not self.node.raft.is_leader:
             address = self.leader_address(self.node.raft.leader)
-            call.reply_json(400, _FAILURE_BODY, {"X-Raft-Leader": address} if address else None)
-        else:
-            try:
-                call.reply_json(200, await found[method].handler(call, *parts.values()))
-            except _Failed as failed:
-                call.reply_json(failed.status, _FAILURE_BODY, failed.headers)
+            headers = {"X-Raft-Leader": address} if address else None
+            raise Rejected("bad-request", "this node is not the leader", headers)
+        call.reply_json(200, await found[method].handler(call, *parts.values()))
         return True
 
     @route("GET", "/status", RequiredPermission.OVERVIEW)
@@ -167,34 +153,34 @@ class Topics:
         role = status["role"].capitalize()
         return NodeStatus(role, status["term"], status["leader"], status["node"])
 
-    @route("PUT", "/topic", body=NewTopic, failures=(400, 403, 503))
+    @route("PUT", "/topic", body=NewTopic, problems=("cross-site",))
     async def _create_topic(self, call: HttpRequest) -> Success:
         """Create a topic."""
         name = _decode(NewTopic, call).topic
         with self._begin(call) as exchange:
             reply: r.Declared | r.OutOfMemory = await exchange.perform(operations.Declare(name))
         if isinstance(reply, r.OutOfMemory):
-            raise _Failed(503)
+            raise Rejected("overloaded")
         if not reply.is_new:
-            raise _Failed(400, "the topic already exists")
+            raise BadRequest("the topic already exists")
         return _SUCCESS_BODY
 
-    @route("GET", "/topic", failures=(400, 503))
+    @route("GET", "/topic")
     async def _list_topics(self, call: HttpRequest) -> TopicList:
         """List the topics."""
         with self._begin(call) as exchange:
             query = filter_unreadable(exchange.permissions, queries.list_topics)
             return TopicList(True, await exchange.read(query, _count_scanned_topics))
 
-    @route("PUT", "/message", body=NewMessage, failures=(400, 403, 404, 503))
+    @route("PUT", "/message", body=NewMessage, problems=("cross-site", "no-such-tube", "draining"))
     async def _put_message(self, call: HttpRequest) -> Success:
         """Put a message into a topic."""
         new_message = _decode(_AnyMessage, call)
         body = new_message.message.encode()
         if len(body) > self.node.max_job_size:
-            raise _Failed(400, _TOO_LARGE)
+            raise BadRequest(_TOO_LARGE)
         if self.context.draining:
-            raise _Failed(503)
+            raise Rejected("draining")
         jobs = [operations.NewJob(DEFAULT_PRIORITY, 0, DEFAULT_TTR_MS, body)]
         with self._begin(call, self._pool) as exchange:
             # Only this command can require that the tube is declared.
@@ -205,12 +191,12 @@ class Topics:
             case r.InsertedMany():
                 return _SUCCESS_BODY
             case r.NotFound():
-                raise _Failed(404)
+                raise Rejected("no-such-tube")
             case r.JobTooBig():
-                raise _Failed(400, _TOO_LARGE)
-        raise _Failed(503)  # for example, the tube is full, or memory or disk space is low
+                raise BadRequest(_TOO_LARGE)
+        raise Rejected("overloaded")  # the tube is full, or memory or disk space is low
 
-    @route("GET", "/message/{topic}", failures=(400, 403, 404, 503))
+    @route("GET", "/message/{topic}", problems=("cross-site", "no-such-tube"))
     async def _take_message(self, call: HttpRequest, name: str) -> Message:
         """Remove and return the next message in a topic."""
         with self._begin(call) as exchange:
@@ -222,14 +208,14 @@ class Topics:
                     exchange.permissions, queries.is_topic(name), name, Right.WORK
                 )
                 if not await exchange.read(query):
-                    raise _Failed(404)
+                    raise Rejected("no-such-tube")
             jobs = await exchange.reserve(operations.Reserve([name]))
             if not jobs:
-                raise _Failed(404)
+                raise Rejected("no-such-job", "the topic is empty")
             machine = self.node.machine
             job = machine.jobs.get(jobs[0].id)
             if job is None:  # another client deleted it in the same log entry
-                raise _Failed(503)
+                raise Rejected("not-committed")
             expiry = machine.policies.ttls.get(job.id) or 0, machine.policy_record(job).expires_ms
             details = machine.tracking.find_details(job.id)
             group = machine.workflows.find_group_name(job.id)
@@ -240,13 +226,12 @@ class Topics:
             )
             exchange.is_deleting = True
             if has_missed(await exchange.perform(operations.Delete([(job.id, 0)]))):
-                raise _Failed(503)  # the reservation has expired
+                raise Rejected("not-committed", "the reservation has expired")
             if not call.is_open:  # the client has not received the message
                 await exchange.submit(restore)
             return _as_message(jobs[0].body)
 
     def _begin(self, call: HttpRequest, pool: SessionPool | None = None) -> _TopicExchange:
-        call.stopping_body = _FAILURE_BODY
         return _TopicExchange(self.node, self.clock, call, TOPIC_TIMEOUT_S, pool=pool)
 
 
@@ -272,7 +257,8 @@ class _TopicExchange(Exchange):
     is_deleting = False
 
     def reply_timeout(self, may_be_submitted: bool) -> None:
-        self._call.reply_json(503, _FAILURE_BODY)
+        # No Retry-After: some HTTP libraries would then repeat a put that may have taken effect.
+        self._call.problem("outcome-unknown" if may_be_submitted else "not-committed")
 
     def cancel(self) -> None:
         if not self.is_deleting:

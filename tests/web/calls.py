@@ -118,7 +118,7 @@ class FakeCall:
         self.reply_json(status, msgspec.json.decode(body) if body else None, headers)
 
     def problem(self, name: str, detail: str = "", headers: dict[str, str] | None = None) -> None:
-        self.reply_json(problems.PROBLEMS[name].status, problems.make(name, detail), headers)
+        self.reply(*problems.encode(self.parts, name, detail, headers or {}))
 
     def fail(self) -> None:
         self.problem("internal")

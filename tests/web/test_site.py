@@ -242,3 +242,28 @@ def test_request_for_a_topic_gets_the_failure_of_its_api_when_the_node_stops():
     http.site.stop()
     head, _, body = connection.wait(10).partition(b"\r\n\r\n")
     assert (head.split()[1], json.loads(body)) == (b"503", {"success": False})
+
+
+@pytest.mark.parametrize(
+    ("lines", "status", "reason"),
+    [
+        (("PUT /message HTTP/1.1", "Host: a", "Content-Length: 99999999"), 400, "larger"),
+        (("PUT http://a/topic?x HTTP/1.1", "Host: a", "Content-Length: -1"), 400, "invalid"),
+        (("PUT /topic HTTP/1.1", "Host: a", "Transfer-Encoding: chunked", "", "z"), 400, "invalid"),
+        (("GET /status HTTP/1.1",), 400, "Host"),
+        (("GET /message/t HTTP/1.1", "Host: a"), 401, "Authentication"),
+    ],
+)
+def test_every_error_on_a_path_of_the_topics_api_has_its_format(lines, status, reason):
+    listeners = Listeners(1)
+    make_users(listeners, "raftd_" + "a" * 43)
+    found, headers, body = send(listeners.http(), *lines)
+    assert (found, json.loads(body)) == (status, {"success": False})
+    assert headers["Content-Type"] == "application/json"
+    assert reason in headers["X-Raftd-Error"]
+
+
+def test_error_format_does_not_depend_on_the_previous_request(http):
+    connection = http.connect()
+    assert b"X-Raftd-Error" in connection.send(b"GET /topic HTTP/1.1\r\n\r\n", 100)
+    assert b"application/problem+json" in connection.send(b"GARBAGE\r\n\r\n", 100)

@@ -43,7 +43,7 @@ _SECURITY = {
     "password": {"type": "http", "scheme": "basic"},
     "certificate": {"type": "mutualTLS"},
 }
-#: The reply of `/topic` and `/message` to a failed request.
+#: The reply of the topics API to a failed request.
 _FAILURE = {
     "type": "object",
     "properties": {"success": {"const": False}},
@@ -138,26 +138,26 @@ def _successes(route: Route, schemas: Schemas) -> dict[int, _Object]:
 
 def _errors(route: Route, schemas: Schemas) -> dict[int, _Object]:
     names = [*_COMMON_PROBLEMS, *route.problems]
-    if not route.failures:
+    parts = route.path.split("/")[1:]
+    is_topic = parts[0] in problems.TOPIC_PATHS
+    if not is_topic:
         names += _BODY_PROBLEMS if route.body is not None else ()
         names += _WRITE_PROBLEMS if route.method != "GET" else ()
     names += _AUTH_PROBLEMS if route.needs is not RequiredPermission.NONE else ()
     titles = defaultdict(list)
     for name, kind in problems.PROBLEMS.items():
         if name in names:
-            titles[kind.status].append(f"{kind.title} (`{problems.PATH}#{name}`).")
-    content = {"schema": schemas.add_reply(problems.Problem)}
+            link = "" if is_topic else f" (`{problems.PATH}#{name}`)"
+            titles[problems.find_status(parts, name)].append(f"{kind.title}{link}.")
+    content: _Object = {JSON: {"schema": _FAILURE}}
+    if not is_topic:
+        content = {problems.CONTENT_TYPE: {"schema": schemas.add_reply(problems.Problem)}}
     responses: dict[int, _Object] = {
-        status: {"description": " ".join(texts), "content": {problems.CONTENT_TYPE: content}}
+        status: {"description": " ".join(texts), "content": content}
         for status, texts in titles.items()
     }
-    for status in route.failures:
-        response = responses.setdefault(
-            status, {"description": "Nothing was changed.", "content": {}}
-        )
-        response["content"][JSON] = {"schema": _FAILURE}
-        if status == _NOT_LEADER:
-            response["headers"] = {"X-Raft-Leader": _LEADER_HEADER}
+    if is_topic and route.path != "/status":
+        responses[_NOT_LEADER]["headers"] = {"X-Raft-Leader": _LEADER_HEADER}
     return responses
 
 

@@ -1,8 +1,8 @@
-"""HTTP errors as problem details (RFC 9457)."""
+"""HTTP errors as problem details (RFC 9457), or in the format of the topics API."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -12,6 +12,11 @@ CONTENT_TYPE = "application/problem+json"
 PATH = "/v1/problems"
 #: Headers sent with transient errors.
 RETRY_SOON = {"Retry-After": "1"}
+#: The first path segments of the topics API (`web/topics.py`).
+TOPIC_PATHS = ("topic", "message", "status")
+#: The topics API has one status for all bodies that it cannot accept.
+_TOPIC_STATUSES = {408: 400, 413: 400}
+_REASON_CHARACTERS = 200
 
 
 class Rejected(Exception):
@@ -215,10 +220,7 @@ PROBLEMS.update({alias: PROBLEMS[name] for alias, name in ALIASES.items()})
 
 
 class Problem(msgspec.Struct, omit_defaults=True):
-    """A problem document.
-
-    `success` is for callers of `/topic` and `/message`. `aliases` lists former names of `type`.
-    """
+    """A problem document. `success` is always false. `aliases` lists former names of `type`."""
 
     type: str
     title: str
@@ -228,12 +230,26 @@ class Problem(msgspec.Struct, omit_defaults=True):
     aliases: list[str] = []
 
 
-def make(name: str, detail: str = "") -> Problem:
-    kind = PROBLEMS[name]
+def find_status(parts: Sequence[str], name: str) -> int:
+    """Return the status code of a problem at the path `parts`."""
+    status = PROBLEMS[name].status
+    return _TOPIC_STATUSES.get(status, status) if parts[0] in TOPIC_PATHS else status
+
+
+def encode(
+    parts: Sequence[str], name: str, detail: str, headers: Mapping[str, str]
+) -> tuple[int, bytes, str, Mapping[str, str]]:
+    """Return the status, body, media type and headers of an error at the path `parts`."""
+    kind, status = PROBLEMS[name], find_status(parts, name)
+    if parts[0] in TOPIC_PATHS:
+        # The API allows no other fields in the body. The reason can contain client input.
+        reason = ascii((detail or kind.title)[:_REASON_CHARACTERS])[1:-1]
+        return (
+            status,
+            b'{"success":false}\n',
+            "application/json",
+            {**headers, "X-Raftd-Error": reason},
+        )
     aliases = [f"{PATH}#{alias}" for alias, current in ALIASES.items() if current == name]
-    detail = detail or kind.advice
-    return Problem(f"{PATH}#{name}", kind.title, kind.status, detail, False, aliases)
-
-
-def encode(name: str, detail: str = "") -> bytes:
-    return msgspec.json.encode(make(name, detail)) + b"\n"
+    problem = Problem(f"{PATH}#{name}", kind.title, status, detail or kind.advice, False, aliases)
+    return status, msgspec.json.encode(problem) + b"\n", CONTENT_TYPE, headers

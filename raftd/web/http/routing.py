@@ -85,7 +85,6 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     problems: tuple[str, ...] = ()
     changes_only_session: bool = False  # whether the request only changes the browser session
     kind: str = JSON  # the media type of the reply
-    failures: tuple[int, ...] = ()  # status codes with the body `{"success": false}`
     events: dict[str, Any] = {}  # payload types of server-sent events, by name
     links: dict[str, dict[str, Any]] = {}  # OpenAPI links to related endpoints, by name
     summary: str

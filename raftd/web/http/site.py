@@ -59,17 +59,13 @@ _HTTP_1_1 = b"HTTP/1.1"
 class HttpRequest:
     """A request. `parts` are the percent-decoded path segments."""
 
-    #: The body of the 503 when the node stops, for an API that does not use problem documents.
-    stopping_body: object = None
-
     def __init__(
         self, channel: SiteConnection, method: bytes, target: bytes, headers: Headers, body: bytes
     ) -> None:
-        path, _, query = target.partition(b"?")
         self.method = method.decode("ascii", "replace")
-        self.parts = _split_path(path)
+        self.parts = _split_path(target)
         #: The raw query string.
-        self.query = query.decode("ascii", "replace")
+        self.query = target.partition(b"?")[2].decode("ascii", "replace")
         self.body = body
         self.channel = channel
         #: The transport of the connection, which provides the client certificate.
@@ -160,12 +156,7 @@ class HttpRequest:
         self, name: str, detail: str = "", headers: Mapping[str, str] | None = None
     ) -> None:
         """Reply with an error. `name` is a problem type in `problems.py`."""
-        self.reply(
-            problems.PROBLEMS[name].status,
-            problems.encode(name, detail),
-            problems.CONTENT_TYPE,
-            headers,
-        )
+        self.reply(*problems.encode(self.parts, name, detail, headers or {}))
         if name == "not-authorized":
             self.log_refusal(name)
 
@@ -213,6 +204,7 @@ def do_nothing() -> None:
 
 def _split_path(target: bytes) -> list[str]:
     """Return the percent-decoded path segments of a request target in origin or absolute form."""
+    target = target.partition(b"?")[0]
     if not target.startswith(b"/"):
         scheme, _, rest = target.partition(b"://")
         if scheme not in (b"http", b"https") or not rest:
@@ -529,9 +521,11 @@ class SiteConnection(http.HTTPChannel):
             return
         self.is_refused = True
         self._cancel_request_timeout()
-        status, body = problems.PROBLEMS[problem].status, problems.encode(problem, detail)
-        head = self.begin_reply(status, problems.CONTENT_TYPE, len(body), {"Connection": "close"})
-        self.transport.write(head + body)
+        parts = _split_path(getattr(self, "_path", b""))  # set after a valid request line
+        status, body, kind, headers = problems.encode(
+            parts, problem, detail, {"Connection": "close"}
+        )
+        self.transport.write(self.begin_reply(status, kind, len(body), headers) + body)
         self.callLater(HTTP_LINGER_S, self.transport.loseConnection)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -578,10 +572,8 @@ class Site(ServerFactory):
         """Reply to all pending requests with a `stopping` error."""
         for channel in list(self.channels):
             self.limiter.forget(channel)
-            if (call := channel.call) is not None and call.stopping_body is not None:
-                call.reply_json(503, call.stopping_body)
-            elif call is not None:
-                call.problem("stopping")
+            if channel.call is not None:
+                channel.call.problem("stopping")
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
         host = getattr(addr, "host", None)

@@ -134,7 +134,7 @@ def test_root_is_the_dashboard_and_unknown_paths_are_404(tmp_path):
     [
         (b"GARBAGE\r\n\r\n", 400),
         (b"GET / HTTP/1.1\r\n" + b"X: y\r\n" * 200 + b"\r\n", 400),
-        (b"PUT /topic HTTP/1.1\r\nContent-Length: -1\r\n\r\n", 400),
+        (b"POST /v1/reserve HTTP/1.1\r\nContent-Length: -1\r\n\r\n", 400),
         (b"GET /" + b"a" * 20_000 + b" HTTP/1.1\r\n\r\n", 400),
         (b"OPTIONS * HTTP/1.1\r\nConnection: close\r\n\r\n", 400),
         (

@@ -149,14 +149,15 @@ def test_status_has_role_and_term(client):
     assert reply["term"] >= 1
 
 
-def test_too_large_request_gets_status_413(client):
+def test_too_large_request_gets_status_400(client):
     connection = http.client.HTTPConnection(
         client.connection.host, client.connection.port, timeout=5
     )
     connection.putrequest("PUT", "/message")
     connection.putheader("Content-Length", str(1 << 30))
     connection.endheaders()
-    assert connection.getresponse().status == 413
+    response = connection.getresponse()
+    assert (response.status, json.load(response)) == (400, NO)
 
 
 def test_line_clients_and_topics_share_messages(tmp_path):
