@@ -251,16 +251,24 @@ def test_request_for_a_topic_gets_the_failure_of_its_api_when_the_node_stops():
         (("PUT http://a/topic?x HTTP/1.1", "Host: a", "Content-Length: -1"), 400, "invalid"),
         (("PUT /topic HTTP/1.1", "Host: a", "Transfer-Encoding: chunked", "", "z"), 400, "invalid"),
         (("GET /status HTTP/1.1",), 400, "Host"),
-        (("GET /message/t HTTP/1.1", "Host: a"), 401, "Authentication"),
     ],
 )
-def test_every_error_on_a_path_of_the_topics_api_has_its_format(lines, status, reason):
+def test_invalid_request_on_a_path_of_the_topics_api_has_its_format(lines, status, reason):
     listeners = Listeners(1)
     make_users(listeners, "raftd_" + "a" * 43)
     found, headers, body = send(listeners.http(), *lines)
     assert (found, json.loads(body)) == (status, {"success": False})
     assert headers["Content-Type"] == "application/json"
     assert reason in headers["X-Raftd-Error"]
+
+
+def test_failed_login_on_a_path_of_the_topics_api_has_a_problem_document():
+    listeners = Listeners(1)
+    make_users(listeners, "raftd_" + "a" * 43)
+    status, _, body = send(listeners.http(), "GET /message/t HTTP/1.1", "Host: a")
+    problem = json.loads(body)
+    assert (status, problem["success"]) == (401, False)
+    assert problem["type"].endswith("#not-authenticated")
 
 
 def test_error_format_does_not_depend_on_the_previous_request(http):

@@ -247,7 +247,9 @@ def test_cross_site_requests_are_rejected():
                 continue  # browsers send the origin with other methods
             call = FakeCall(method, path, body, {"Host": "localhost:11303", **foreign})
             begin(call, listener.topics.handles)
-            assert call.response == (403, NO), (foreign, path)
+            status, problem = call.response
+            assert (status, problem["success"]) == (403, False), (foreign, path)
+            assert problem["type"].endswith("#cross-site")
     for own in (
         {},
         {"Sec-Fetch-Site": "same-origin"},

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -144,18 +143,16 @@ def _errors(route: Route, schemas: Schemas) -> dict[int, _Object]:
         names += _BODY_PROBLEMS if route.body is not None else ()
         names += _WRITE_PROBLEMS if route.method != "GET" else ()
     names += _AUTH_PROBLEMS if route.needs is not RequiredPermission.NONE else ()
-    titles = defaultdict(list)
+    document = {problems.CONTENT_TYPE: {"schema": schemas.add_reply(problems.Problem)}}
+    responses: dict[int, _Object] = {}
     for name, kind in problems.PROBLEMS.items():
         if name in names:
-            link = "" if is_topic else f" (`{problems.PATH}#{name}`)"
-            titles[problems.find_status(parts, name)].append(f"{kind.title}{link}.")
-    content: _Object = {JSON: {"schema": _FAILURE}}
-    if not is_topic:
-        content = {problems.CONTENT_TYPE: {"schema": schemas.add_reply(problems.Problem)}}
-    responses: dict[int, _Object] = {
-        status: {"description": " ".join(texts), "content": content}
-        for status, texts in titles.items()
-    }
+            status = problems.find_topic_status(parts, name)
+            content = {JSON: {"schema": _FAILURE}} if status else document
+            text = f"{kind.title}." if status else f"{kind.title} (`{problems.PATH}#{name}`)."
+            status = status or kind.status
+            found = responses.setdefault(status, {"description": "", "content": content})
+            found["description"] = f"{found['description']} {text}".lstrip()
     if is_topic and route.path != "/status":
         responses[_NOT_LEADER]["headers"] = {"X-Raft-Leader": _LEADER_HEADER}
     return responses

@@ -14,8 +14,8 @@ PATH = "/v1/problems"
 RETRY_SOON = {"Retry-After": "1"}
 #: The first path segments of the topics API (`web/topics.py`).
 TOPIC_PATHS = ("topic", "message", "status")
-#: The topics API has one status for all bodies that it cannot accept.
-_TOPIC_STATUSES = {408: 400, 413: 400}
+#: The status in the topics API for each status of a problem that this API defines.
+_TOPIC_STATUSES = {400: 400, 404: 404, 405: 405, 408: 400, 413: 400, 503: 503}
 _REASON_CHARACTERS = 200
 
 
@@ -230,26 +230,22 @@ class Problem(msgspec.Struct, omit_defaults=True):
     aliases: list[str] = []
 
 
-def find_status(parts: Sequence[str], name: str) -> int:
-    """Return the status code of a problem at the path `parts`."""
-    status = PROBLEMS[name].status
-    return _TOPIC_STATUSES.get(status, status) if parts[0] in TOPIC_PATHS else status
+def find_topic_status(parts: Sequence[str], name: str) -> int | None:
+    """Return the status of a problem at the path `parts`, if the topics API defines its format."""
+    return _TOPIC_STATUSES.get(PROBLEMS[name].status) if parts[0] in TOPIC_PATHS else None
 
 
 def encode(
     parts: Sequence[str], name: str, detail: str, headers: Mapping[str, str]
 ) -> tuple[int, bytes, str, Mapping[str, str]]:
     """Return the status, body, media type and headers of an error at the path `parts`."""
-    kind, status = PROBLEMS[name], find_status(parts, name)
-    if parts[0] in TOPIC_PATHS:
+    kind = PROBLEMS[name]
+    if status := find_topic_status(parts, name):
         # The API allows no other fields in the body. The reason can contain client input.
         reason = ascii((detail or kind.title)[:_REASON_CHARACTERS])[1:-1]
-        return (
-            status,
-            b'{"success":false}\n',
-            "application/json",
-            {**headers, "X-Raftd-Error": reason},
-        )
+        headers = {**headers, "X-Raftd-Error": reason}
+        return status, b'{"success":false}\n', "application/json", headers
     aliases = [f"{PATH}#{alias}" for alias, current in ALIASES.items() if current == name]
-    problem = Problem(f"{PATH}#{name}", kind.title, status, detail or kind.advice, False, aliases)
-    return status, msgspec.json.encode(problem) + b"\n", CONTENT_TYPE, headers
+    detail = detail or kind.advice
+    problem = Problem(f"{PATH}#{name}", kind.title, kind.status, detail, False, aliases)
+    return kind.status, msgspec.json.encode(problem) + b"\n", CONTENT_TYPE, headers
