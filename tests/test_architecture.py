@@ -259,10 +259,10 @@ RULES, INVARIANTS = (
 )
 
 
-@pytest.mark.parametrize("number", RULES)
-def test_each_rule_has_a_test(number):
-    pattern = re.compile(rf"def test_r{number:02d}_\w+|^# R{number}\b", re.MULTILINE)
-    assert any(pattern.search(path.read_text()) for path in (ROOT / "tests").rglob("*.py"))
+def test_each_rule_has_a_test():
+    tests = "\n".join(path.read_text() for path in (ROOT / "tests").rglob("*.py"))
+    found = re.findall(r"def test_r(\d\d)_\w|^# R(\d+)\b", tests, re.MULTILINE)
+    assert not set(RULES) - {int(in_name or in_comment) for in_name, in_comment in found}
 
 
 @pytest.mark.parametrize(("letter", "numbers"), [("R", RULES), ("I", INVARIANTS)])

@@ -67,7 +67,8 @@ def test_a_seed_upgrades_a_cluster_from_the_previous_level():
     ],
 )
 def test_seeds_detect_sample_of_mutants(name):
-    assert any(run_seed(seed, name).violation for seed in range(1, 31) if draw(seed).nodes <= 5)
+    seeds = sorted(range(1, 31), key=lambda seed: seed != mutants.LIKELY_SEEDS.get(name))
+    assert any(run_seed(seed, name).violation for seed in seeds if draw(seed).nodes <= 5)
 
 
 @pytest.mark.load

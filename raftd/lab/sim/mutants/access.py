@@ -18,7 +18,7 @@ from raftd.schema.replies import AccessRefused
 # -- rights (I34) -------------------------------------------------------------------------------
 
 
-@mutant("denial ignored", Tubes, "__init__")
+@mutant("denial ignored", Tubes, "__init__", seed=1)
 def _denial_ignored(original: Any) -> Any:
     return lambda self, grants, right: original(
         self, [grant for grant in grants if not grant.is_denied], right
@@ -97,7 +97,7 @@ def _declared_tubes_not_limited(original: Any) -> Any:
     return lambda *args: True
 
 
-@mutant("put charged twice", quotas, "has_quota")
+@mutant("put charged twice", quotas, "has_quota", seed=1)
 def _put_charged_when_checked(original: Any) -> Any:
     def has_quota(user: User, *arguments: int) -> bool:
         is_admitted: bool = original(user, *arguments)
@@ -126,7 +126,7 @@ def _password_counts_without_tls(original: Any) -> Any:
 # -- changes (I37) ------------------------------------------------------------------------------
 
 
-@mutant("rejected change of users takes effect", Access, "change")
+@mutant("rejected change of users takes effect", Access, "change", seed=1)
 def _rejected_change_of_users_takes_effect(original: Any) -> Any:
     def change(self: Access, changes: list[users.Change], *arguments: Any) -> Any:
         reply = original(self, changes, *arguments)
@@ -140,6 +140,6 @@ def _rejected_change_of_users_takes_effect(original: Any) -> Any:
 # -- schedules ----------------------------------------------------------------------------------
 
 
-@mutant("tube defaults ignored by schedules", schedules, "with_defaults")
+@mutant("tube defaults ignored by schedules", schedules, "with_defaults", seed=1)
 def _tube_defaults_ignored_by_schedules(original: Any) -> Any:
     return lambda queue, schedule: schedule

@@ -139,7 +139,7 @@ def _report_index(done: Any, index: int) -> Any:
     return lambda result, at_index: done(result, max(index, at_index))
 
 
-@mutant("read at the local applied index", Reads, "confirmed")
+@mutant("read at the local applied index", Reads, "confirmed", seed=12)
 def _read_at_applied_index(original: Any) -> Any:
     return lambda self, state: original(
         self, msgspec.structs.replace(state, index=self._raft.log.applied_index)
