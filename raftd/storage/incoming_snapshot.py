@@ -22,7 +22,12 @@ from raftd.limits import LIMITS, SNAPSHOT_CHUNKS_IN_FLIGHT
 from raftd.raft.messages import Snapshot
 from raftd.storage.bodies import BodyFile, BodyFiles, body_path, is_intact
 from raftd.storage.disk_worker import Worker, run_operation
-from raftd.storage.filesystem import FileSystem, remove_if_exists, write_and_sync
+from raftd.storage.filesystem import (
+    FileSystem,
+    recreate_if_removed,
+    remove_if_exists,
+    write_and_sync,
+)
 from raftd.storage.snapshots import Meta, SnapshotParts, SnapshotReader, snapshot_path
 
 _RECEIVED = "received.part"
@@ -161,6 +166,7 @@ class IncomingSnapshot:
 
     def _write(self, path: str, offset: int, data: bytes, should_sync: bool = False) -> None:
         if offset == 0:
+            recreate_if_removed(self._fs, self._directory)
             remove_if_exists(self._fs, path)
         with closing(self._fs.open(path)) as file:
             file.write(offset, data)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftd.backups.recover import recover
 from raftd.backups.verify import verify_directory
 from raftd.errors import CorruptionError, DirectoryLocked
-from raftd.raft.messages import Configuration
+from raftd.raft.messages import Configuration, Snapshot
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.inspect import read_log
 from raftd.storage.snapshots import Meta
@@ -285,3 +285,14 @@ def test_running_store_creates_a_removed_subdirectory_again(tmp_path, name, has_
     assert machine.failures == []
     log = read_log(RealFileSystem(), str(tmp_path))
     assert (log.meta, log.last_index, log.loss) == (meta, 1 + has_write, "")
+
+
+def test_snapshot_is_received_although_its_directory_was_removed(tmp_path):
+    machine, owner = Machine(), Identity(1, "t", (1, 2, 3))
+    store = machine.store = new_store(machine, RealFileSystem(), str(tmp_path), owner, 1)
+    store.open()
+    shutil.rmtree(tmp_path / "snap")
+    offsets = []
+    store.incoming.store_chunk(Snapshot(1, 1, 100, 0), 0, b"chunk", offsets.append)
+    store.close(lambda: None)
+    assert (machine.failures, offsets) == ([], [5])
