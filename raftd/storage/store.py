@@ -177,8 +177,8 @@ class Store:
 
     def _create(self) -> Opened:
         # R1: a node that may have lost a vote must not vote again. `log/` is created last, so
-        # without it the node has never voted.
-        if self._fs.exists(f"{self.directory}/log"):
+        # without it and without a snapshot, the node has never voted.
+        if self._fs.exists(f"{self.directory}/log") or self._fs.names(self.snapshots.directory):
             raise CorruptionError(
                 f"{self.directory}: neither vote.a nor vote.b is readable, "
                 f"so this node may have lost a vote. Nothing was changed. {ADVICE}"

@@ -296,3 +296,13 @@ def test_snapshot_is_received_although_its_directory_was_removed(tmp_path):
     store.incoming.store_chunk(Snapshot(1, 1, 100, 0), 0, b"chunk", offsets.append)
     store.close(lambda: None)
     assert (machine.failures, offsets) == ([], [5])
+
+
+def test_snapshot_without_votes_and_log_is_not_deleted(tmp_path):
+    snapshot = tmp_path / "snap" / "0000000000000001-1.snap"
+    snapshot.parent.mkdir()
+    snapshot.write_bytes(b"state")
+    store = new_store(Machine(), RealFileSystem(), str(tmp_path), Identity(1, "t", (1,)), 1)
+    with pytest.raises(CorruptionError, match="may have lost a vote"):
+        store.open()
+    assert snapshot.exists()
