@@ -84,14 +84,15 @@ class Scrub:
 
     def report(self) -> ScrubReport:
         """Return the state of the current or last pass."""
-        current, bodies = self._pass, self._node.machine.bodies
+        current, needed = self._pass, self._store.snapshots.body_files
+        in_use = {*self._node.machine.bodies.files, *(file.number for file in needed)}
         return ScrubReport(
-            self.is_checking_files or self._comparison.is_running,
+            self.is_checking_files or self._is_saving_repair or self._comparison.is_running,
             current.finished_bytes + (current.files[-1].read_bytes if current.files else 0),
             current.total_bytes,
             current.damaged_files,
             self._repair.repaired_jobs - current.repaired_before,
-            len(self._store.bodies.damaged & bodies.files.keys()) + self._compaction.damaged.count,
+            len(self._store.bodies.damaged & in_use) + self._compaction.damaged.count,
         )
 
     @property
@@ -99,6 +100,12 @@ class Scrub:
         """Whether a pass or its repair is in progress, apart from the comparison of states."""
         is_reading = bool(self._pass.files) or self._pass.is_checking_votes
         return is_reading or self._repair.is_busy or self._compaction.is_replacing
+
+    @property
+    def _is_saving_repair(self) -> bool:
+        """Whether repaired bodies may wait for the snapshot that makes them durable."""
+        is_active = self._compaction.is_taking or self._repair.is_snapshot_due
+        return is_active and bool(self._store.bodies.damaged) and not self._compaction.is_failing
 
     @property
     def is_repair_complete(self) -> bool:

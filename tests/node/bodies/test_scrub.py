@@ -14,6 +14,7 @@ from tests.node.bodies.harness import (
     reserve_all,
     with_backlog,
 )
+from tests.node.snapshots.harness import fail_snapshots
 
 
 def scrub(cluster, node: int) -> ScrubReport:
@@ -83,3 +84,20 @@ def test_requested_pass_replaces_a_background_pass():
     assert cluster.run(1_000, lambda: cluster[1].scrub.report().is_running)
     damage(cluster, 1, 1)
     assert scrub(cluster, 1).damaged_files == 1
+
+
+@pytest.mark.parametrize("can_snapshot", [True, False])
+def test_file_counts_as_repaired_only_when_the_snapshot_no_longer_needs_it(can_snapshot):
+    cluster = with_backlog(40)
+    node = cluster[1]
+    number, snapshots = node.machine.jobs[3].body.file, node.store.snapshots
+    assert number in {file.number for file in snapshots.body_files}
+    if not can_snapshot:
+        fail_snapshots(node)
+    take = snapshots.take
+    snapshots.take = lambda *arguments: node.environment.clock.callLater(1, take, *arguments)
+    damage(cluster, 1, 3)
+    report = scrub(cluster, 1)
+    is_needed = number in {file.number for file in snapshots.body_files}
+    assert report.repaired_jobs == 1
+    assert (is_needed, report.unrepaired_files) == ((False, 0) if can_snapshot else (True, 1))
