@@ -250,7 +250,8 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
         )
     if renew and not key_path.exists():
         raise CommandRefused(
-            f"{key_path} does not exist: to create it, omit --renew. Nothing was changed"
+            f"{key_path} does not exist: to create it, move {user}.pem to another directory if it "
+            "exists, and omit --renew. Nothing was changed"
         )
     authority = read_authority(directory)
     key = reusable_key(directory, user) if renew else None

@@ -202,6 +202,17 @@ def test_client_certificate_can_be_created_renewed_and_revoked(directory):
     assert "must contain PEM revocation lists" in run_tls("revoke tls/me.pem -c c.yaml").output
 
 
+def test_advice_for_a_client_certificate_without_its_key_can_be_followed(directory):
+    run_tls("init -c c.yaml")
+    (directory / "tls/operator.key").unlink()
+    result = run_tls("client operator -c c.yaml --renew")
+    assert result.exit_code == 1
+    assert "move operator.pem to another directory if it exists, and omit --renew" in result.output
+    (directory / "tls/operator.pem").rename(directory / "old.pem")
+    assert run_tls("client operator -c c.yaml").exit_code == 0
+    assert run_tls("revoke old.pem -c c.yaml").exit_code == 0
+
+
 def read_key_file(path: Path) -> bytes:
     return path.with_suffix(".key").read_bytes()
 
