@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import sys
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import suppress
 from functools import partial, wraps
@@ -17,6 +18,7 @@ from math import inf
 from time import monotonic
 from typing import Any
 from uuid import uuid4
+from weakref import WeakSet
 
 from raftd.client import AsyncClient, AsyncJob, AsyncJobs, NotAuthorized, RaftdError, ResultGone
 from raftd.client.brokers.early_acks import EarlyAckWarning
@@ -94,7 +96,7 @@ class _RunningJobs:
 
     def __init__(self, jobs: AsyncJobs) -> None:
         self._jobs = jobs
-        self._tokens: set[int] = set()
+        self._started: dict[int, AsyncJob] = {}  # by token
         self._peak = 1
         jobs.set_concurrency(self._peak)
         # At its end, `asyncio.run` cancels this together with the tasks, before any of them reacts.
@@ -110,13 +112,26 @@ class _RunningJobs:
         self._jobs.stop()
 
     def add(self, job: AsyncJob) -> None:
-        self._tokens.add(job.token)
-        if self._peak < len(self._tokens) <= MAX_PREFETCH:
-            self._peak = len(self._tokens)
+        self._started[job.token] = job
+        if self._peak < len(self._started) <= MAX_PREFETCH:
+            self._peak = len(self._started)
             self._jobs.set_concurrency(self._peak)
 
     def discard(self, job: AsyncJob) -> None:
-        self._tokens.discard(job.token)
+        self._started.pop(job.token, None)
+
+    async def fail_on_exit(self) -> None:
+        """Record failed attempts if SystemExit has stopped the event loop, as for a crash.
+
+        A task may be the cause, and would stop each worker in turn if it were released. Run this as
+        a new asyncio task, so that the current exception is that of the event loop's caller.
+        """
+        error = sys.exception()
+        is_own_loop = self._lifetime.get_loop() is asyncio.get_running_loop()
+        if is_own_loop and isinstance(error, SystemExit):
+            while self._started:
+                _, job = self._started.popitem()
+                await job.fail(error, default_backoff=True, wait=False)
 
 
 class _Attempt(TaskAttempt):
@@ -206,7 +221,7 @@ class _Attempt(TaskAttempt):
         """Finish the job of a task that has ended without an acknowledgement."""
         exception = asyncio.CancelledError() if runner.cancelled() else runner.exception()
         if self.is_interrupted_by(exception):
-            self._client._release_if_held(self._job._reservation)  # the client may stay open
+            _finish_later(self._release())
             return
         if exception is not None:
             log.error("job %d failed outside of its task", self._job.id, exc_info=exception)
@@ -214,6 +229,10 @@ class _Attempt(TaskAttempt):
         # still be acknowledged manually.
         if (exception := exception or self.exception) is not None or self.skip_reason:
             _finish_later(self._finish(exception))
+
+    async def _release(self) -> None:
+        await self._running.fail_on_exit()
+        self._client._release_if_held(self._job._reservation)  # the client may stay open
 
     async def _finish(self, exception: BaseException | None) -> None:
         self.can_repeat = False
@@ -337,6 +356,7 @@ class RaftdBroker(AsyncBroker):
         self._clients = _Clients(url)
         self._tube = tube
         self._prefetch = prefetch
+        self._running: WeakSet[_RunningJobs] = WeakSet()
 
     async def startup(self) -> None:
         await self._clients.get()  # report an invalid URL early
@@ -344,7 +364,10 @@ class RaftdBroker(AsyncBroker):
 
     async def shutdown(self) -> None:
         await super().shutdown()
-        await self._clients.close()
+        try:
+            await asyncio.gather(*(running.fail_on_exit() for running in self._running))
+        finally:
+            await self._clients.close()
 
     def find_task(self, task_name: str) -> Any:
         task = super().find_task(task_name)
@@ -375,6 +398,7 @@ class RaftdBroker(AsyncBroker):
         while True:
             jobs = client.jobs(self._tube, prefetch=self._prefetch, auto_start=False)
             running = _RunningJobs(jobs)
+            self._running.add(running)
             try:
                 async for job in jobs:
                     attempt = _Attempt(client, job, running)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from contextlib import nullcontext
 from uuid import uuid4
@@ -279,6 +280,36 @@ def test_cancelled_task_is_released_if_the_event_loop_outlasts_its_worker(node_u
 
     asyncio.run(run())
     assert raftd.peek_next(tube).attempts == 0
+
+
+@pytest.mark.parametrize("ending", ["cancel", "shutdown", "cancel-and-shutdown"])
+def test_task_that_stops_the_event_loop_has_a_failed_attempt(node_url, raftd, ending):
+    """`asyncio.run` cancels all tasks, whereas `taskiq worker` only shuts the broker down."""
+    tube = f"taskiq-exit-{ending}"
+    broker = RaftdBroker(node_url, tube=tube)
+
+    @broker.task
+    async def work():
+        asyncio.get_running_loop().call_soon(sys.exit, 3)
+        await asyncio.Event().wait()
+
+    async def run():
+        async with broker if ending == "cancel-and-shutdown" else nullcontext():
+            await work.kiq()
+            await run_receiver_task(broker)
+
+    def main(runner):
+        try:
+            runner.run(run())
+        finally:
+            if ending == "shutdown":
+                runner.run(broker.shutdown())
+
+    raftd.set_policy(tube, {"max_attempts": 1})
+    with pytest.raises(SystemExit), asyncio.Runner() as runner:
+        main(runner)
+    wait_for_states(raftd, tube, "buried")
+    assert raftd.peek_next(tube, "buried").error == "SystemExit: 3"
 
 
 def test_task_that_shuts_its_broker_down_runs_once(node_url, raftd):
