@@ -288,6 +288,8 @@ class _Outcome(TaskiqMiddleware):
                 raise exception  # Taskiq would store a failure, and acknowledge the task
             attempt.function_ended(message)
             attempt.exception = exception
+            if isinstance(exception, NoResultError):
+                attempt.error = None  # the function has handled the error
 
     def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
         if (attempt := _find_attempt()) is None:

@@ -15,7 +15,7 @@ pytest.importorskip("taskiq", reason="requires Taskiq: pip install 'raftd[taskiq
 from taskiq import Context, SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware, TaskiqResult
 from taskiq.api import run_receiver_task
 from taskiq.depends.progress_tracker import ProgressTracker
-from taskiq.exceptions import ResultGetError, SendTaskError
+from taskiq.exceptions import NoResultError, ResultGetError, SendTaskError
 from taskiq.receiver import Receiver
 
 from raftd.taskiq import RaftdBroker, RaftdResultBackend
@@ -387,6 +387,19 @@ def test_handled_publish_error_does_not_keep_the_task(node_url, raftd, handler):
 
     run_worker(broker, [work], lambda: is_empty(raftd, tube))
     assert len(calls) == (1 if handler == "task" else 2)
+
+
+def test_task_without_a_result_can_handle_a_publish_error(node_url, raftd):
+    tube = "taskiq-handled-without-result"
+    broker = RaftdBroker(node_url, tube=tube)
+
+    @broker.task
+    async def work(text=""):
+        with pytest.raises(SendTaskError):
+            await work.kiq("x" * 1_100_000)
+        raise NoResultError
+
+    run_worker(broker, [work], lambda: is_empty(raftd, tube))
 
 
 def test_results_errors_and_progress_are_stored(node_url):
