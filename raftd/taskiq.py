@@ -323,6 +323,7 @@ class _Clients:
     async def get(self) -> AsyncClient:
         key = os.getpid(), asyncio.get_running_loop()
         if key not in self._open:
+            self._forget_closed_loops()
             client = AsyncClient(self._url, silence_limit=SILENCE_LIMIT_S)
             lifetime = self._keep_open(key, client)
             self._open[key] = client, lifetime
@@ -335,12 +336,18 @@ class _Clients:
         if found and _find_attempt() is None:
             await found[1].aclose()
 
+    def _forget_closed_loops(self) -> None:
+        """Drop the clients of event loops that were closed without closing their generators."""
+        for pid, loop in list(self._open):
+            if pid == os.getpid() and loop.is_closed():
+                self._open.pop((pid, loop), None)
+
     async def _keep_open(self, key: _ClientKey, client: AsyncClient) -> AsyncGenerator[None, None]:
         """Close a client when this generator is closed, which `asyncio.run` does at its end."""
         try:
             yield
         finally:
-            del self._open[key]
+            self._open.pop(key, None)
             await client.close()
 
 

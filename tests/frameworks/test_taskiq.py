@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 import time
+import weakref
 from contextlib import nullcontext
 from uuid import uuid4
 
@@ -148,6 +150,27 @@ def test_tasks_can_be_sent_without_startup_from_any_event_loop(node_url, raftd):
     clients = [asyncio.run(send()) for _ in range(2)]
     assert raftd.stats("taskiq-unstarted").ready == 4
     assert all(client.core.is_closed for client in clients)
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_client_of_a_closed_event_loop_is_not_kept(node_url):
+    broker = RaftdBroker(node_url, tube="taskiq-closed-loops")
+
+    @broker.task
+    async def work():
+        pass
+
+    async def send():
+        await work.kiq()
+        return weakref.ref(await broker._clients.get())
+
+    loop = asyncio.new_event_loop()
+    client = loop.run_until_complete(send())
+    loop.close()
+    del loop
+    asyncio.run(send())
+    gc.collect()
+    assert client() is None
 
 
 def run_worker(broker, tasks, condition):
