@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import sys
 import time
+import weakref
 from contextlib import nullcontext
 from uuid import uuid4
 
@@ -14,7 +17,7 @@ pytest.importorskip("taskiq", reason="requires Taskiq: pip install 'raftd[taskiq
 from taskiq import Context, SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware, TaskiqResult
 from taskiq.api import run_receiver_task
 from taskiq.depends.progress_tracker import ProgressTracker
-from taskiq.exceptions import ResultGetError, SendTaskError
+from taskiq.exceptions import NoResultError, ResultGetError, SendTaskError
 from taskiq.receiver import Receiver
 
 from raftd.taskiq import RaftdBroker, RaftdResultBackend
@@ -149,6 +152,27 @@ def test_tasks_can_be_sent_without_startup_from_any_event_loop(node_url, raftd):
     assert all(client.core.is_closed for client in clients)
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_client_of_a_closed_event_loop_is_not_kept(node_url):
+    broker = RaftdBroker(node_url, tube="taskiq-closed-loops")
+
+    @broker.task
+    async def work():
+        pass
+
+    async def send():
+        await work.kiq()
+        return weakref.ref(await broker._clients.get())
+
+    loop = asyncio.new_event_loop()
+    client = loop.run_until_complete(send())
+    loop.close()
+    del loop
+    asyncio.run(send())
+    gc.collect()
+    assert client() is None
+
+
 def run_worker(broker, tasks, condition):
     """Send `tasks`, and run a worker until `condition` returns a true value. Return that value."""
 
@@ -281,6 +305,36 @@ def test_cancelled_task_is_released_if_the_event_loop_outlasts_its_worker(node_u
     assert raftd.peek_next(tube).attempts == 0
 
 
+@pytest.mark.parametrize("ending", ["cancel", "shutdown", "cancel-and-shutdown"])
+def test_task_that_stops_the_event_loop_has_a_failed_attempt(node_url, raftd, ending):
+    """`asyncio.run` cancels all tasks, whereas `taskiq worker` only shuts the broker down."""
+    tube = f"taskiq-exit-{ending}"
+    broker = RaftdBroker(node_url, tube=tube)
+
+    @broker.task
+    async def work():
+        asyncio.get_running_loop().call_soon(sys.exit, 3)
+        await asyncio.Event().wait()
+
+    async def run():
+        async with broker if ending == "cancel-and-shutdown" else nullcontext():
+            await work.kiq()
+            await run_receiver_task(broker)
+
+    def main(runner):
+        try:
+            runner.run(run())
+        finally:
+            if ending == "shutdown":
+                runner.run(broker.shutdown())
+
+    raftd.set_policy(tube, {"max_attempts": 1})
+    with pytest.raises(SystemExit), asyncio.Runner() as runner:
+        main(runner)
+    wait_for_states(raftd, tube, "buried")
+    assert raftd.peek_next(tube, "buried").error == "SystemExit: 3"
+
+
 def test_task_that_shuts_its_broker_down_runs_once(node_url, raftd):
     """A task can call a function that was written for a script."""
     tube, calls = "taskiq-shutdown", []
@@ -356,6 +410,19 @@ def test_handled_publish_error_does_not_keep_the_task(node_url, raftd, handler):
 
     run_worker(broker, [work], lambda: is_empty(raftd, tube))
     assert len(calls) == (1 if handler == "task" else 2)
+
+
+def test_task_without_a_result_can_handle_a_publish_error(node_url, raftd):
+    tube = "taskiq-handled-without-result"
+    broker = RaftdBroker(node_url, tube=tube)
+
+    @broker.task
+    async def work(text=""):
+        with pytest.raises(SendTaskError):
+            await work.kiq("x" * 1_100_000)
+        raise NoResultError
+
+    run_worker(broker, [work], lambda: is_empty(raftd, tube))
 
 
 def test_results_errors_and_progress_are_stored(node_url):
