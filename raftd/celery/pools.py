@@ -45,7 +45,26 @@ def _apply(
     apply: Callable[..., Any], trace: Any, *arguments: Any, callback: Any, **options: Any
 ) -> Any:
     on_return = partial(_task_returned, callback)
+    if accept := options.get("accept_callback"):
+        options["accept_callback"] = partial(_accept, accept, on_return)
     return apply(partial(_trace, trace, on_return), *arguments, callback=on_return, **options)
+
+
+def _accept(accept: Callable[..., Any], on_return: Callable[..., Any], *arguments: Any) -> None:
+    """Announce the start of a task. After an exception, the pool drops the task.
+
+    Celery raises one if it was asked to terminate the task while the task waited in the pool.
+    """
+    try:
+        accept(*arguments)
+    except BaseException as error:
+        on_return(_to_rejection(error))
+        raise
+
+
+def _to_rejection(error: BaseException) -> ExceptionInfo:
+    """Return the outcome that requeues a task."""
+    return ExceptionInfo((Reject, Reject(repr(error), requeue=True), error.__traceback__))
 
 
 def _task_returned(callback: Callable[..., Any], result: Any) -> Any:
@@ -68,7 +87,7 @@ def _trace(
         return trace(*arguments, **options)
     except (MemoryError, WorkerShutdown, WorkerTerminate) as error:
         # The pool reports no outcome for these exceptions, and may stop the worker.
-        on_return(ExceptionInfo((Reject, Reject(repr(error), requeue=True), error.__traceback__)))
+        on_return(_to_rejection(error))
         raise
     except Exception:  # result backends and signal handlers can raise any exception
         log.exception("could not process the outcome of a task")

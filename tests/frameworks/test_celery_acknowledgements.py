@@ -97,3 +97,22 @@ def test_task_that_stops_its_worker_is_a_failed_attempt(name):
         pool.on_apply(trace, callback=request.on_success, accept_callback=request.on_accepted)
     message = request.message
     message.channel.basic_reject.assert_called_once_with(message.delivery_tag, True)
+
+
+@pytest.mark.parametrize("error", [NotImplementedError, gevent.GreenletExit])
+def test_task_that_is_terminated_while_it_waits_in_its_pool_is_requeued(error):
+    from celery.concurrency.base import apply_target
+
+    from raftd.celery.pools import correct_pool
+
+    def trace():
+        pytest.fail("the task has run")
+
+    request = receive(trace)
+    pool = Mock(on_apply=apply_target, terminate_job=Mock(side_effect=error))
+    correct_pool(Mock(pool=pool))
+    request.terminate(pool)
+    with pytest.raises(error):
+        pool.on_apply(trace, callback=request.on_success, accept_callback=request.on_accepted)
+    message = request.message
+    message.channel.basic_reject.assert_called_once_with(message.delivery_tag, True)
