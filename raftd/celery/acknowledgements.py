@@ -63,6 +63,14 @@ def add_acknowledgements(base: Any) -> type:
             with _end_attempt(self):
                 return super().on_success(result, **options)
 
+        def on_failure(self, *arguments: Any, **options: Any) -> Any:
+            """Handle a failure. The prefork pool can also call this without `on_success`."""
+            try:
+                return super().on_failure(*arguments, **options)
+            except Exception:  # Celery raises a MemoryError again, and the pool only logs it
+                self.reject(requeue=True)  # no effect after a decision
+                raise
+
         def on_timeout(self, soft: bool, timeout: float) -> Any:
             if soft:
                 return super().on_timeout(soft, timeout)

@@ -1,7 +1,7 @@
 """Test how a worker finishes the job of a task that does not end normally."""
 
 from contextvars import copy_context
-from unittest.mock import MagicMock, Mock
+from unittest.mock import ANY, MagicMock, Mock
 from warnings import catch_warnings
 
 import pytest
@@ -116,3 +116,18 @@ def test_task_that_is_terminated_while_it_waits_in_its_pool_is_requeued(error):
         pool.on_apply(trace, callback=request.on_success, accept_callback=request.on_accepted)
     message = request.message
     message.channel.basic_reject.assert_called_once_with(message.delivery_tag, True)
+
+
+def test_memory_error_of_a_pool_process_is_a_failed_attempt():
+    from billiard.einfo import ExceptionInfo
+
+    def trace():
+        raise MemoryError
+
+    request = receive(trace)
+    request.on_reject = on_reject = Mock()
+    with pytest.raises(MemoryError) as raised:
+        trace()
+    with pytest.raises(MemoryError):
+        request.on_failure(ExceptionInfo((raised.type, raised.value, raised.tb)))
+    on_reject.assert_called_once_with(ANY, ANY, True)
