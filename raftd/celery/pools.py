@@ -53,7 +53,7 @@ def _apply(
 def _accept(accept: Callable[..., Any], on_return: Callable[..., Any], *arguments: Any) -> None:
     """Announce the start of a task. After an exception, the pool drops the task.
 
-    Celery raises one if it was asked to terminate the task while the task waited in the pool.
+    Celery raises an exception if the task was terminated while it waited in the pool.
     """
     try:
         accept(*arguments)
