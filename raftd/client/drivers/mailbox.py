@@ -56,10 +56,15 @@ class Mailbox:
 
     def call(self, step: Callable[[], T]) -> T:
         """Queue a step, and return its result or raise its exception."""
-        if sys.is_finalizing() and not self._lock.acquire(blocking=False):
-            raise Unreachable(EXITING)  # a stopped thread holds the lock
-        # The I/O thread does not run in a forked process, or while the interpreter exits.
-        if os.getpid() != self._pid or sys.is_finalizing():
+        # The I/O thread does not run while the interpreter exits, or in a forked process.
+        if sys.is_finalizing():
+            if not self._lock.acquire(blocking=False):
+                raise Unreachable(EXITING)  # a stopped thread holds the lock
+            try:
+                return step()
+            finally:
+                self._lock.release()
+        if os.getpid() != self._pid:
             return step()
         outcomes: queue.SimpleQueue[tuple[Any, Exception | None]] = queue.SimpleQueue()
 

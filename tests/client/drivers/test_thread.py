@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftd.client import Client
+from raftd.client import Client, Unreachable
 from raftd.client.core import deletes, pending_requests
 from raftd.client.drivers import thread
 from raftd.testing.local_cluster import LocalCluster, wait_for
@@ -269,3 +269,22 @@ def test_shared_client_sends_its_deletes_before_a_child_process_exits(cluster):
         id = queue.put("child", "a")
         subprocess.run([sys.executable, "-c", _CHILD_PROCESS, url(cluster)], check=True, timeout=60)
         assert queue.peek(id) is None
+
+
+def test_call_at_exit_fails_after_an_earlier_step(unreachable_url, monkeypatch):
+    with Client(unreachable_url) as queue, monkeypatch.context() as patch:
+        jobs = queue.jobs("exit")
+        patch.setattr(sys, "is_finalizing", lambda: True)
+        patch.setattr(queue, "_start_call", lambda call, done: pytest.fail("the call would block"))
+        wait_for(lambda: is_stopped(jobs))
+        with pytest.raises(Unreachable, match="exiting"):
+            queue.connect()
+
+
+def is_stopped(jobs):
+    """Stop an iterator. Return False if the I/O thread happens to hold the lock."""
+    try:
+        jobs.stop()
+    except Unreachable:
+        return False
+    return True
