@@ -36,6 +36,11 @@ class Mailbox:
         self._is_closed = False
         self.steps: deque[Callable[[], object]] = deque()
 
+    @property
+    def is_in_core(self) -> bool:
+        """Whether this thread holds the lock, as in a finalizer that has interrupted the core."""
+        return bool(self._lock._is_owned())
+
     def is_needed(self) -> bool:
         """Return whether this thread must post its steps. If not, run the earlier steps first."""
         if threading.get_ident() == self.main_ident:

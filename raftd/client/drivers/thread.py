@@ -186,8 +186,8 @@ class ThreadDriver(Driver):
 
     def _call(self, call: Call[T]) -> T:
         """Send a request and return its result."""
-        if threading.current_thread() is self._thread:
-            raise RuntimeError("cannot call client methods from a client callback")
+        if self._mailbox.is_in_core or threading.current_thread() is self._thread:
+            raise RuntimeError("cannot call client methods from a client callback or a finalizer")
         self._check_process()
         must_post = self._mailbox.is_needed()
         if must_post and sys.is_finalizing():
@@ -256,7 +256,11 @@ class ThreadDriver(Driver):
 
     def _release_if_held(self, reservation: Reservation) -> None:
         # In a forked process, the job is the parent's, and a vanished thread can hold the lock.
-        if os.getpid() == self._pid:
+        if os.getpid() != self._pid:
+            return
+        if self._mailbox.is_in_core:
+            self._mailbox.post(partial(super()._release_if_held, reservation))
+        else:
             super()._release_if_held(reservation)
 
     def _new_subscription(self, tubes: list[str], prefetch: int, concurrency: int) -> Subscription:

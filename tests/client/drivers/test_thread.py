@@ -288,3 +288,22 @@ def is_stopped(jobs):
     except Unreachable:
         return False
     return True
+
+
+def test_block_that_is_collected_inside_the_client_releases_its_job_later(cluster, monkeypatch):
+    def process(job):
+        with job:
+            yield
+
+    with Client(url(cluster)) as queue:
+        id = queue.put("collected", "a")
+        block = process(job := queue.reserve("collected"))
+        next(block)
+        # The garbage collector can close a generator while its thread runs the core.
+        with queue._lock, monkeypatch.context() as patch:
+            patch.setattr(queue, "_start_call", lambda call, done: pytest.fail("it would block"))
+            with pytest.raises(RuntimeError, match="finalizer"):
+                block.close()
+            assert job.is_held
+        again = queue.reserve("collected", timeout=30)
+        assert (again.id, again.attempts) == (id, 0)
