@@ -577,6 +577,14 @@ class Requests(ABC):
     def _sent(self) -> list[_PendingOperation]:
         return [*self._in_flight.values(), *self._waiting.values()]
 
+    @property
+    def has_pending_deletes(self) -> bool:
+        """Whether a delete has neither received its reply nor timed out."""
+        return any(
+            isinstance(pending.operation, _DELETES) and not pending.is_abandoned
+            for pending in (*self._unsent, *self._in_flight.values())
+        )
+
     def _remove_sent(self) -> list[_PendingOperation]:
         """Remove all sent operations, and return those whose caller is still waiting."""
         sent = [pending for pending in self._sent if not pending.is_abandoned]

@@ -238,7 +238,8 @@ class Driver(ABC):
 
     def _start_close(self, keeps_jobs: bool, done: Callable[[Any], None]) -> float:
         """Start closing the session. Return the number of seconds to wait for `done`."""
-        timeout_s = max(END_TIMEOUT_S, self._timeout_s if self._background_calls else 0)
+        has_outcomes = self._background_calls or self.core.has_pending_deletes
+        timeout_s = max(END_TIMEOUT_S, self._timeout_s if has_outcomes else 0)
         self.core.close(self._now_s, done, keeps_jobs, timeout_s)
         self._flush()
         return timeout_s

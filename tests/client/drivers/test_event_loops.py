@@ -13,9 +13,13 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
+from twisted.internet.testing import MemoryReactorClock
 
-from raftd.client import AsyncClient, Client, Refused, Unreachable
+from raftd.client import AsyncClient, Client, Refused, TwistedClient, Unreachable
+from raftd.schema import replies
 from raftd.testing.local_cluster import LocalCluster
+from tests.client.core.harness import Peer
+from tests.client.core.harness import job as make_job
 from tests.client.harness import url
 from tests.client.variants import VARIANTS
 
@@ -262,3 +266,20 @@ def test_close_releases_jobs_after_the_event_loop_has_ended(cluster):
         asyncio.run(queue.close())
         assert observer.reserve("second-run", timeout=30).attempts == 0
         gc.collect()
+
+
+@pytest.mark.parametrize(("has_delete", "timeout_s"), [(False, 2), (True, 30)])
+def test_close_waits_for_a_delete_whose_caller_was_cancelled(has_delete, timeout_s):
+    reactor, peer = MemoryReactorClock(), Peer()
+    queue = TwistedClient("raftd://127.0.0.1:1", reactor=reactor)
+    queue.core = peer.core
+    peer.attach()
+    reserved = queue.reserve("mail")
+    peer.reply(peer.core._last_id, replies.Jobs([make_job(1)]))
+    if has_delete:
+        reserved.result.delete().addErrback(lambda failure: None).cancel()
+    closed = queue.stopService()
+    reactor.advance(timeout_s - 1)
+    assert not closed.called
+    reactor.advance(1)
+    assert closed.called
