@@ -172,6 +172,7 @@ class Attempt:
 
     async def call_bridged(self, function: JobFunction) -> None:
         """Run `call_async` for a job of the blocking client, and cancel it when the job stops."""
+        self.job.start()  # the wait for a blocked loop does not count toward the time limit
         await self.call_async(function, BridgedJob(self.job), Attempt.interrupt)
 
     def interrupt(self) -> None:

@@ -23,7 +23,8 @@ class JobSource:
     """The jobs of a process. `on_slot` is called for each further job that it may run at once.
 
     A replacement starts with fewer slots than `--threads`, and receives the others as the jobs of
-    its predecessors end. Call `adjust` and `job_ended` from one thread.
+    its predecessors end. Call `adjust` and `job_ended` from one thread, and a job's `start`
+    when its function can begin.
     """
 
     def __init__(
@@ -51,7 +52,10 @@ class JobSource:
         else:
             slots = heartbeat.slots
             jobs: Any = client.jobs(
-                *options.tubes, prefetch=self._count_reserved(slots), concurrency=slots
+                *options.tubes,
+                prefetch=self._count_reserved(slots),
+                concurrency=slots,
+                auto_start=False,
             )
             self.reserve = partial(next if isinstance(client, Client) else anext, jobs, None)
             self.stop, self._subscription = jobs.stop, jobs._subscription
