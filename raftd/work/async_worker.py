@@ -57,6 +57,8 @@ class Tasks:
         self._has_cancelled = False
         #: Attempts whose function has neither returned nor been abandoned, and their `_tasks`.
         self._calls: dict[Attempt, asyncio.Task[None]] = {}
+        #: The attempts of `_calls` whose stop timeout has begun.
+        self._stopped: set[Attempt] = set()
         #: Set by the first signal, or when too many calls have been abandoned.
         self._stopping = asyncio.Event()
         self._second_signal = asyncio.Event()
@@ -145,7 +147,7 @@ class Tasks:
 
     async def _reserve_jobs(self, functions: Mapping[str, JobFunction]) -> None:
         self._source = JobSource(self._client, self._options, self._heartbeat, self._slots.release)
-        self._adjust_source()
+        self._poll()
         try:
             while await self._slots.acquire() and self._recycling.allow_reserve():
                 if (job := await self._source.reserve()) is None:
@@ -158,9 +160,13 @@ class Tasks:
         finally:
             self._source.stop()
 
-    def _adjust_source(self) -> None:
+    def _poll(self) -> None:
         if not self._client.core.is_closed:
-            asyncio.get_running_loop().call_later(self._source.adjust(), self._adjust_source)
+            asyncio.get_running_loop().call_later(self._source.adjust(), self._poll)
+            # The cluster does not time a job that its function has finished, or that is lost.
+            for attempt in self._calls:
+                if attempt.is_overdue and attempt.stop_reason:
+                    self._stop_call(attempt)
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = start_own_task(asyncio.get_running_loop(), coroutine)
@@ -185,6 +191,7 @@ class Tasks:
 
     def _call_ended(self, attempt: Attempt) -> None:
         del self._calls[attempt]
+        self._stopped.discard(attempt)
         self._heartbeat.call_ended(attempt)
         self._source.job_ended(attempt)
         if self._recycling.check_memory():
@@ -210,8 +217,11 @@ class Tasks:
         attempt.warn("released because the worker is stopping")
 
     def _stop_call(self, attempt: Attempt) -> None:
+        if attempt in self._stopped or attempt not in self._calls:
+            return
         attempt.interrupt()
         if attempt.stop_reason:
+            self._stopped.add(attempt)
             loop = asyncio.get_running_loop()
             loop.call_later(self._options.stop_timeout_s, attempt.interrupt)
             loop.call_later(self._options.stop_timeout_s + _ABANDON_DELAY_S, self._abandon, attempt)

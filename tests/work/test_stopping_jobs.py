@@ -173,3 +173,16 @@ def test_time_limit_does_not_run_while_a_job_waits_for_a_blocked_event_loop(queu
     job = queue.put(workers.tube, "next", time_limit=0.05)
     wait_for(lambda: queue.peek(job).age > 0.5, 20, "the time limit would have passed")
     assert queue.peek(job).attempts == 0
+
+
+def test_time_limit_cancels_a_task_that_has_deleted_its_job(queue, workers):
+    (workers.directory / "early.py").write_text(
+        "import tasks\n"
+        "async def work(job):\n"
+        "    await job.delete()\n"
+        "    await tasks.work_async(job)\n"
+    )
+    queue.put(workers.tube, "wait forever", time_limit=0.5)
+    queue.put(workers.tube, "next")
+    workers.start("early:work", "--stop-timeout", "600")
+    workers.wait_for("done next")
