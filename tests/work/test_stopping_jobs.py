@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import Mock
+
 import pytest
 
 from raftd.testing.local_cluster import wait_for
+from raftd.work.commands import runner
 from raftd.work.stuck_calls import MAX_ABANDONED, STUCK_STATUS
 from tests.work.harness import Worker, has_exited
 
@@ -186,3 +190,15 @@ def test_time_limit_cancels_a_task_that_has_deleted_its_job(queue, workers):
     queue.put(workers.tube, "next")
     workers.start("early:work", "--stop-timeout", "600")
     workers.wait_for("done next")
+
+
+def test_command_starts_although_the_policy_cannot_be_read(monkeypatch):
+    async def run(self, job, tree, has_output):
+        raise InterruptedError(f"started with output: {has_output}")
+
+    monkeypatch.setattr(runner, "read_policy", lambda client, tube: asyncio.Event().wait())
+    monkeypatch.setattr(runner, "_POLICY_TIMEOUT_S", 0, raising=False)
+    monkeypatch.setattr(runner.CommandRunner, "_run", run)
+    monkeypatch.setattr(runner.Guard, "command_started", Mock())
+    with pytest.raises(InterruptedError, match="started with output: True"):
+        asyncio.run(asyncio.wait_for(runner.CommandRunner(["true"])(Mock()), 5))

@@ -23,6 +23,8 @@ from raftd.work.commands.process_trees import MARKER, ProcessTree
 from raftd.work.outcome import CommandFailed
 from raftd.work.signals import signal_name
 
+#: Seconds to wait for the tube's policy. The job's time limit runs, also during an outage.
+_POLICY_TIMEOUT_S = 0.5
 #: Seconds between SIGTERM and SIGKILL when a reservation expires or the worker shuts down.
 _TERMINATE_TIMEOUT_S = 1.0
 #: Seconds to wait for the end of the output of a command that has exited. Its background processes
@@ -44,7 +46,10 @@ class CommandRunner:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
     async def __call__(self, job: AsyncJob) -> bytes | None:
-        policy = await read_policy(job._client, job.tube)
+        policy = None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_POLICY_TIMEOUT_S):
+                policy = await read_policy(job._client, job.tube)
         may_retain = policy is None or policy.retain_s is not None
         with self._guard.watch() as tree:
             process = await self._run(job, tree, may_retain)
