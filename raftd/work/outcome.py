@@ -96,6 +96,8 @@ class Attempt:
         #: Why the return value is not stored.
         self._result_problem: BaseException | None = None
         self.was_finished_by_function = False
+        #: Whether the function has finished the job, even if it has raised an exception since.
+        self._is_job_finished = False
         #: Number of deletes that were rejected because there was no room for the result.
         self._rejections = 0
 
@@ -190,7 +192,8 @@ class Attempt:
         if retry_delay_s is None:
             retry_delay_s = _choose_retry_delay_s(job.attempts + 1)
         is_success = has_returned and self.error is None
-        if self.error is None and not job.is_held and not job.lost:
+        self._is_job_finished = not job.is_held and not job.lost
+        if self.error is None and self._is_job_finished:
             self.was_finished_by_function = True
             self.outcome = AttemptOutcome("done")
         elif job.cancelled and (job.timed_out or not is_success):
@@ -324,7 +327,7 @@ class Attempt:
             event = "finished by the function" if self.was_finished_by_function else name
             traceback = self.error if with_traceback and name == "failed" else None
             log.log(level, self.describe(event, detail), exc_info=traceback)
-        return name == "failed" and not job.cancelled
+        return name == "failed" and not (job.cancelled or self._is_job_finished)
 
     def warn(self, event: str, detail: BaseException | str = "") -> None:
         log.warning(self.describe(event, detail))

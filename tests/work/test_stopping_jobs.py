@@ -202,3 +202,11 @@ def test_command_starts_although_the_policy_cannot_be_read(monkeypatch):
     monkeypatch.setattr(runner.Guard, "command_started", Mock())
     with pytest.raises(InterruptedError, match="started with output: True"):
         asyncio.run(asyncio.wait_for(runner.CommandRunner(["true"])(Mock()), 5))
+
+
+def test_deleted_job_is_not_logged_as_dead_if_its_function_then_fails(queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    queue.put(workers.tube, "(job.delete(), 1 / 0)")
+    log = workers.run_burst("tasks:evaluate")
+    assert "ZeroDivisionError" in log
+    assert "dead after" not in log
