@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import Mock
+
 import pytest
 
 from raftd.testing.local_cluster import wait_for
+from raftd.work.commands import runner
 from raftd.work.stuck_calls import MAX_ABANDONED, STUCK_STATUS
 from tests.work.harness import Worker, has_exited
 
@@ -164,3 +168,45 @@ def test_mixed_worker_cancels_a_stuck_task_again(queue, workers):
     workers.wait_for("begun stubborn")
     queue.cancel(id)
     workers.wait_for("not cancelled", 2)
+
+
+def test_time_limit_does_not_run_while_a_job_waits_for_a_blocked_event_loop(queue, workers):
+    queue.put(workers.tube, "block")
+    workers.start("tasks:work_async", f"{workers.tube}.other=tasks:work", "--threads", "2")
+    workers.wait_for("begun block")
+    job = queue.put(workers.tube, "next", time_limit=0.05)
+    wait_for(lambda: queue.peek(job).age > 0.5, 20, "the time limit would have passed")
+    assert queue.peek(job).attempts == 0
+
+
+def test_time_limit_cancels_a_task_that_has_deleted_its_job(queue, workers):
+    (workers.directory / "early.py").write_text(
+        "import tasks\n"
+        "async def work(job):\n"
+        "    await job.delete()\n"
+        "    await tasks.work_async(job)\n"
+    )
+    queue.put(workers.tube, "wait forever", time_limit=0.5)
+    queue.put(workers.tube, "next")
+    workers.start("early:work", "--stop-timeout", "600")
+    workers.wait_for("done next")
+
+
+def test_command_starts_although_the_policy_cannot_be_read(monkeypatch):
+    async def run(self, job, tree, has_output):
+        raise InterruptedError(f"started with output: {has_output}")
+
+    monkeypatch.setattr(runner, "read_policy", lambda client, tube: asyncio.Event().wait())
+    monkeypatch.setattr(runner, "_POLICY_TIMEOUT_S", 0, raising=False)
+    monkeypatch.setattr(runner.CommandRunner, "_run", run)
+    monkeypatch.setattr(runner.Guard, "command_started", Mock())
+    with pytest.raises(InterruptedError, match="started with output: True"):
+        asyncio.run(asyncio.wait_for(runner.CommandRunner(["true"])(Mock()), 5))
+
+
+def test_deleted_job_is_not_logged_as_dead_if_its_function_then_fails(queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    queue.put(workers.tube, "(job.delete(), 1 / 0)")
+    log = workers.run_burst("tasks:evaluate")
+    assert "ZeroDivisionError" in log
+    assert "dead after" not in log
