@@ -115,8 +115,8 @@ SCHEDULE_UPDATE_LEVEL = 10
 IDLE_PERIODS_LEVEL = 10
 
 #: From this level on, each job that leaves the queue is counted, a replay evicts no job, a failed
-#: attempt ends the time to live, a delivery states the time to live that is left, and a replaced
-#: job keeps its place in its group.
+#: attempt ends the time to live, a delivery states the time to live that is left, a replaced job
+#: keeps its place in its group, and a group continues only after all removals of an entry.
 DEPARTURES_LEVEL = 10
 
 #: From this level on, one rule decides whether an attempt has failed, and when the job runs again.
