@@ -71,6 +71,15 @@ def add_acknowledgements(base: Any) -> type:
                 self.reject(requeue=True)  # no effect after a decision
                 raise
 
+        def _success_was_stored(self) -> Any:
+            """Return a true value if Celery 5.7 may acknowledge a task whose process has died.
+
+            A member of a chord stores its result first, and may not have sent the callback yet.
+            """
+            if self.chord and getattr(self.task.backend, "counts_members_once", False):
+                return False
+            return super()._success_was_stored()
+
         def on_timeout(self, soft: bool, timeout: float) -> Any:
             if soft:
                 return super().on_timeout(soft, timeout)

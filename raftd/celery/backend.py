@@ -78,6 +78,8 @@ class RaftdBackend(KeyValueStoreBackend):
     READY_STATES = states.READY_STATES | {EVICTED}
     #: Only then does Celery call the callbacks of a group's `then`.
     is_async = True
+    #: A member of a chord can run again after it has stored its result.
+    counts_members_once = True
     supports_autoexpire = supports_native_join = True
     supports_failure_expires = supports_result_compression = True
 

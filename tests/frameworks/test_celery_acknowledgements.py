@@ -131,3 +131,25 @@ def test_memory_error_of_a_pool_process_is_a_failed_attempt():
     with pytest.raises(MemoryError):
         request.on_failure(ExceptionInfo((raised.type, raised.value, raised.tb)))
     on_reject.assert_called_once_with(ANY, ANY, True)
+
+
+@pytest.mark.parametrize("chord", [None, {"task": "callback"}])
+def test_member_of_a_chord_runs_again_if_its_process_dies_after_storing_its_result(chord):
+    from billiard.einfo import ExceptionInfo
+
+    from raftd.celery.backend import RaftdBackend
+
+    def trace():
+        raise celery.exceptions.WorkerLostError
+
+    request = receive(trace)
+    request._payload[2]["chord"] = chord
+    request.task.reject_on_worker_lost = True
+    request.task.backend = backend = RaftdBackend(app=request.app, url="raftd://unused")
+    backend._get_task_meta_for = Mock(return_value={"status": "SUCCESS", "result": 1})
+    request.on_reject = Mock()
+    try:
+        trace()
+    except celery.exceptions.WorkerLostError:
+        request.on_failure(ExceptionInfo())
+    assert request.on_reject.called == (chord is not None or celery.VERSION < (5, 7))
