@@ -6,8 +6,8 @@ task killed the worker, the cluster would count the failure against a task that 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
 
@@ -49,6 +49,14 @@ def add_acknowledgements(base: Any) -> type:
             with suppress(NotImplementedError):
                 super().cancel(*arguments, **options)
 
+        def execute_using_pool(self, *arguments: Any, **options: Any) -> Any:
+            """Pass the task to the pool. An error, such as from pickling, stops the worker."""
+            try:
+                return super().execute_using_pool(*arguments, **options)
+            except Exception:  # a released job would stop the next worker at once
+                _send_decision(self)
+                raise
+
         def on_accepted(self, *arguments: Any) -> None:
             if job := self.message.channel.find_job(self.message.delivery_tag):
                 job.start()
@@ -60,15 +68,17 @@ def add_acknowledgements(base: Any) -> type:
             """Handle the return of a task from the pool, even if the task has failed."""
             if self.raftd_is_cancelled and result == _KILLED:
                 return None  # the job is released when the channel closes
-            with _end_attempt(self):
+            try:
                 return super().on_success(result, **options)
+            finally:
+                _send_decision(self)
 
         def on_failure(self, *arguments: Any, **options: Any) -> Any:
             """Handle a failure. The prefork pool can also call this without `on_success`."""
             try:
                 return super().on_failure(*arguments, **options)
-            except Exception:  # Celery raises a MemoryError again, and the pool only logs it
-                self.reject(requeue=True)  # no effect after a decision
+            except Exception:  # Celery raises a MemoryError again
+                _send_decision(self)
                 raise
 
         def _success_was_stored(self) -> Any:
@@ -84,24 +94,22 @@ def add_acknowledgements(base: Any) -> type:
             if soft:
                 return super().on_timeout(soft, timeout)
             _bury_after_time_limit(self, timeout)
-            with _end_attempt(self):
+            try:
                 return super().on_timeout(soft, timeout)
+            finally:
+                _send_decision(self)
 
     return Request
 
 
-@contextmanager
-def _end_attempt(request: Any) -> Iterator[None]:
-    """Send the decision that Celery makes in the block. Without one, record a failed attempt.
+def _send_decision(request: Any) -> None:
+    """Send the decision that Celery has made. Without one, record a failed attempt.
 
     The job would otherwise stay reserved, and occupy the place of another task in the prefetch.
     """
-    try:
-        yield
-    finally:
-        request.reject(requeue=True)  # no effect after a decision
-        if request.raftd_send is not None:
-            request.raftd_send()
+    request.reject(requeue=True)  # no effect after a decision
+    if request.raftd_send is not None:
+        request.raftd_send()
 
 
 def _bury_after_time_limit(request: Any, timeout_s: float) -> None:

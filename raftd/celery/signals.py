@@ -47,7 +47,7 @@ log = logging.getLogger("raftd.celery")
 
 #: The methods of a request that this package overrides. Celery would ignore an outdated override.
 _REQUEST_METHODS = (
-    *("acknowledge", "cancel", "reject", "revoked"),
+    *("acknowledge", "cancel", "execute_using_pool", "reject", "revoked"),
     *("on_accepted", "on_failure", "on_success", "on_timeout"),
 )
 _early_ack_warning = EarlyAckWarning("set task_acks_late")

@@ -153,3 +153,14 @@ def test_member_of_a_chord_runs_again_if_its_process_dies_after_storing_its_resu
     except celery.exceptions.WorkerLostError:
         request.on_failure(ExceptionInfo())
     assert request.on_reject.called == (chord is not None or celery.VERSION < (5, 7))
+
+
+def test_task_that_cannot_be_passed_to_its_pool_is_a_failed_attempt():
+    def trace():
+        raise AssertionError("the task has run")
+
+    request = receive(trace)
+    with pytest.raises(RecursionError):  # as from pickling deeply nested arguments
+        request.execute_using_pool(Mock(apply_async=Mock(side_effect=RecursionError)))
+    message = request.message
+    message.channel.basic_reject.assert_called_once_with(message.delivery_tag, True)
