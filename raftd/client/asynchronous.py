@@ -1047,7 +1047,7 @@ class AsyncClient(AsyncDriver):
 
     async def flush(self) -> None:
         """Wait until all earlier calls have taken effect, including those with `wait=False`."""
-        if self._background_calls or not self.last_error:
+        if not self.last_error or self._has_outcomes():
             await self._call(job_calls.flush())
 
     async def detach(self) -> None:

@@ -1042,7 +1042,7 @@ class Client(ThreadDriver):
 
     def flush(self) -> None:
         """Wait until all earlier calls have taken effect, including those with `wait=False`."""
-        if self._background_calls or not self.last_error:
+        if not self.last_error or self._has_outcomes():
             self._call(job_calls.flush())
 
     def detach(self) -> None:

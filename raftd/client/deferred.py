@@ -1136,7 +1136,7 @@ class TwistedClient(TwistedDriver):
         """Wait until all earlier calls have taken effect, including those with `wait=False`."""
 
         async def run() -> None:
-            if self._background_calls or not self.last_error:
+            if not self.last_error or self._has_outcomes():
                 await self._call(job_calls.flush())
 
         return start(run())

@@ -69,6 +69,7 @@ _TICK_S = 0.05
 _RESEND_AFTER_TIMEOUT_S = 30.0
 _UPGRADE_NEEDED = "not all nodes support this operation yet; upgrade all nodes"
 _DELETES = (operations.Delete, operations.DeleteAndPut)
+_OUTCOMES = (*_DELETES, operations.Fail, operations.Bury, operations.DeadLetter)
 
 
 def ignore(result: object = None) -> None:
@@ -124,6 +125,13 @@ class _PendingOperation(msgspec.Struct, eq=False):
     @property
     def is_put(self) -> bool:
         return isinstance(self.operation, operations.Put)
+
+    @property
+    def is_outcome(self) -> bool:
+        """Whether the operation finishes a job differently than the end of the session would."""
+        if isinstance(self.operation, operations.Release):
+            return self.operation.delay_ms > 0
+        return isinstance(self.operation, _OUTCOMES)
 
     @property
     def can_repeat(self) -> bool:
@@ -578,10 +586,10 @@ class Requests(ABC):
         return [*self._in_flight.values(), *self._waiting.values()]
 
     @property
-    def has_pending_deletes(self) -> bool:
-        """Whether a delete has neither received its reply nor timed out."""
+    def has_pending_outcomes(self) -> bool:
+        """Whether the outcome of a job has neither been acknowledged nor timed out."""
         return any(
-            isinstance(pending.operation, _DELETES) and not pending.is_abandoned
+            pending.is_outcome and not pending.is_abandoned
             for pending in (*self._unsent, *self._in_flight.values())
         )
 

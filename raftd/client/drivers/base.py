@@ -236,10 +236,13 @@ class Driver(ABC):
         else:
             reservation.report_result(None)
 
+    def _has_outcomes(self) -> bool:
+        """Return whether a finished job would run again if the process exited now."""
+        return self._background_calls > 0 or self.core.has_pending_outcomes
+
     def _start_close(self, keeps_jobs: bool, done: Callable[[Any], None]) -> float:
         """Start closing the session. Return the number of seconds to wait for `done`."""
-        has_outcomes = self._background_calls or self.core.has_pending_deletes
-        timeout_s = max(END_TIMEOUT_S, self._timeout_s if has_outcomes else 0)
+        timeout_s = max(END_TIMEOUT_S, self._timeout_s if self._has_outcomes() else 0)
         self.core.close(self._now_s, done, keeps_jobs, timeout_s)
         self._flush()
         return timeout_s

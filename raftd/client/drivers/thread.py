@@ -110,16 +110,20 @@ class ThreadDriver(Driver):
                 atexit.register(created.close)
                 # A child of multiprocessing can exit without running the atexit handlers.
                 if util := sys.modules.get("multiprocessing.util"):
-                    util.Finalize(None, created._finish_background_calls, exitpriority=0)
+                    util.Finalize(None, created._finish_outcomes, exitpriority=0)
             else:  # another thread was faster
                 created.close()
         return cast(Self, _shared[key])
 
-    def _finish_background_calls(self) -> None:
-        """Wait for the `wait=False` calls. The client stays open, because threads can still run."""
+    def _finish_outcomes(self) -> None:
+        """Wait for pending outcomes. The client stays open, because threads can still run."""
         with suppress(RaftdError):
-            if not self.core.is_closed and self._invoke(lambda now_s: self._background_calls):
+            if self._has_outcomes():
                 self._call(flush())
+
+    def _has_outcomes(self) -> bool:
+        has_outcomes = super()._has_outcomes  # run it as a step, after the posted deletes
+        return os.getpid() == self._pid and self._invoke(lambda now_s: has_outcomes())
 
     def close(self) -> None:
         """Wait for pending `wait=False` calls, release unfinished jobs, and end the session."""

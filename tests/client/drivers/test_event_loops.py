@@ -283,3 +283,30 @@ def test_close_waits_for_a_delete_whose_caller_was_cancelled(has_delete, timeout
     assert not closed.called
     reactor.advance(1)
     assert closed.called
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments", "waits"),
+    [
+        ("delete", (), True),
+        ("fail", (), True),
+        ("bury", (), True),
+        ("dead_letter", (), True),
+        ("snooze", (60,), True),
+        ("release", (), False),
+    ],
+)
+def test_flush_and_close_wait_for_each_outcome_during_a_failover(method, arguments, waits):
+    reactor, peer = MemoryReactorClock(), Peer()
+    queue = TwistedClient("raftd://127.0.0.1:1", reactor=reactor)
+    queue.core = peer.core
+    peer.attach()
+    reserved = queue.reserve("mail")
+    peer.reply(peer.core._last_id, replies.Jobs([make_job(1)]))
+    peer.core.lost(0, "the node has failed")
+    getattr(reserved.result, method)(*arguments).addErrback(lambda failure: None).cancel()
+    flushed = []
+    queue.flush().addBoth(flushed.append)
+    closed = queue.stopService()
+    reactor.advance(29)
+    assert (not flushed, not closed.called) == (waits, waits)

@@ -13,9 +13,12 @@ from collections.abc import Iterator
 import pytest
 
 from raftd.client import Client, Unreachable
+from raftd.client.calls.jobs import change_reserved
 from raftd.client.core import deletes, pending_requests
 from raftd.client.drivers import thread
+from raftd.schema import operations
 from raftd.testing.local_cluster import LocalCluster, wait_for
+from tests.client.core.harness import job as make_job
 from tests.client.harness import url
 
 
@@ -307,3 +310,19 @@ def test_block_that_is_collected_inside_the_client_releases_its_job_later(cluste
             assert job.is_held
         again = queue.reserve("collected", timeout=30)
         assert (again.id, again.attempts) == (id, 0)
+
+
+@pytest.mark.parametrize("method", ["flush", "_finish_outcomes"])
+@pytest.mark.parametrize("wait", [True, False])
+def test_outcome_that_is_still_in_the_mailbox_is_awaited(
+    unreachable_url, monkeypatch, method, wait
+):
+    """`_finish_outcomes` runs when the function of a child process ends."""
+    with Client(unreachable_url) as queue, monkeypatch.context() as patch:
+        reservation = queue._invoke(queue.core._add_reservation, make_job(1))
+        delete = change_reserved(reservation, operations.Delete([reservation.key]), wait)
+        awaited = []
+        patch.setattr(queue, "_call", awaited.append)
+        queue._mailbox.post(lambda: queue._queue_call(delete, lambda reply: None), wakes=False)
+        getattr(queue, method)()
+        assert len(awaited) == 1
