@@ -66,6 +66,7 @@ class Mailbox:
             if not self._lock.acquire(blocking=False):
                 raise Unreachable(EXITING)  # a stopped thread holds the lock
             try:
+                self.run()
                 return step()
             finally:
                 self._lock.release()

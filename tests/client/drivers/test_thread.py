@@ -16,6 +16,7 @@ from raftd.client import Client, Unreachable
 from raftd.client.calls.jobs import change_reserved
 from raftd.client.core import deletes, pending_requests
 from raftd.client.drivers import thread
+from raftd.client.drivers.mailbox import Mailbox
 from raftd.schema import operations
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.core.harness import job as make_job
@@ -326,3 +327,11 @@ def test_outcome_that_is_still_in_the_mailbox_is_awaited(
         queue._mailbox.post(lambda: queue._queue_call(delete, lambda reply: None), wakes=False)
         getattr(queue, method)()
         assert len(awaited) == 1
+
+
+def test_step_at_exit_runs_after_the_posted_steps(monkeypatch):
+    mailbox, steps = Mailbox(threading.RLock(), lambda: None), []
+    mailbox.post(lambda: steps.append("delete"))
+    monkeypatch.setattr(sys, "is_finalizing", lambda: True)
+    mailbox.call(lambda: steps.append("close"))
+    assert steps == ["delete", "close"]
