@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import reprlib
 from collections.abc import Iterator
 from random import Random
 
@@ -13,6 +14,7 @@ from raftd.client.retry import Retry
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import FrameError
+from raftd.limits import MAX_HELLO_FRAME_BYTES, SESSION_TOKEN_BYTES
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 
@@ -30,6 +32,19 @@ _PING_TIMEOUT_S = 2.5
 _STALL_S = 0.5
 #: The id of the link's requests for the member list. A session's ids are positive.
 _MEMBERS_ID = -1
+
+
+def check_name(name: str) -> None:
+    """Raise ValueError if no node could decode a hello with this client name."""
+    decoder = FrameDecoder()
+    try:
+        decoder.feed(w.encode_hello(w.SessionHello("", bytes(SESSION_TOKEN_BYTES), name)))
+        w.decode_client_hello(decoder.next_frame() or b"")
+    except (FrameError, TypeError, ValueError, OverflowError):
+        raise ValueError(
+            "name must be valid Unicode text that fits in a handshake of "
+            f"{MAX_HELLO_FRAME_BYTES:,} bytes, not {type(name).__name__} {reprlib.repr(name)}"
+        ) from None
 
 
 class Link:

@@ -20,7 +20,7 @@ from weakref import WeakSet, ref
 
 from raftd.client.calls.base import AwaitedJob, Call, T
 from raftd.client.calls.jobs import conclude
-from raftd.client.core.connection import log
+from raftd.client.core.connection import check_name, log
 from raftd.client.core.core import END_TIMEOUT_S, Core
 from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation, Subscription, notify
@@ -97,6 +97,7 @@ class Driver(ABC):
         if not isinstance(timeout, int | float):
             raise ValueError(f"timeout must be a number of seconds, not {timeout!r}")
         self._given_name = name
+        check_name(self._client_name)
         self.core = self.core_type(
             parse_addresses(url), self._client_name, SystemRandom(), retry or Retry(), cluster
         )
@@ -134,7 +135,8 @@ class Driver(ABC):
 
     @property
     def _client_name(self) -> str:
-        return self._given_name or f"{socket.gethostname()}:{os.getpid()}"
+        host = socket.gethostname().encode(errors="backslashreplace").decode()
+        return self._given_name or f"{host}:{os.getpid()}"
 
     @property
     @abstractmethod

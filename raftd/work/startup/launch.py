@@ -16,6 +16,7 @@ import click
 from msgspec.structs import replace
 
 from raftd.client.calls.jobs import check_subscription
+from raftd.client.core.connection import check_name
 from raftd.client.errors import Refused
 from raftd.common.diagnostics import handle_errors
 from raftd.errors import CommandRefused, describe_linux_requirement
@@ -53,7 +54,8 @@ def make_options(
         )
     try:
         check_subscription(list(tubes), max_reserved)
-    except Refused as error:
+        check_name(name or "")
+    except (Refused, ValueError) as error:
         raise click.UsageError(str(error)) from None
     return WorkOptions(
         url=None,
