@@ -20,7 +20,7 @@ from weakref import WeakSet, ref
 
 from raftd.client.calls.base import AwaitedJob, Call, T
 from raftd.client.calls.jobs import conclude
-from raftd.client.core.connection import log
+from raftd.client.core.connection import check_name, log
 from raftd.client.core.core import END_TIMEOUT_S, Core
 from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation, Subscription, notify
@@ -97,6 +97,7 @@ class Driver(ABC):
         if not isinstance(timeout, int | float):
             raise ValueError(f"timeout must be a number of seconds, not {timeout!r}")
         self._given_name = name
+        check_name(self._client_name)
         self.core = self.core_type(
             parse_addresses(url), self._client_name, SystemRandom(), retry or Retry(), cluster
         )
@@ -134,7 +135,8 @@ class Driver(ABC):
 
     @property
     def _client_name(self) -> str:
-        return self._given_name or f"{socket.gethostname()}:{os.getpid()}"
+        host = socket.gethostname().encode(errors="backslashreplace").decode()
+        return self._given_name or f"{host}:{os.getpid()}"
 
     @property
     @abstractmethod
@@ -236,10 +238,13 @@ class Driver(ABC):
         else:
             reservation.report_result(None)
 
+    def _has_outcomes(self) -> bool:
+        """Return whether a finished job would run again if the process exited now."""
+        return self._background_calls > 0 or self.core.has_pending_outcomes
+
     def _start_close(self, keeps_jobs: bool, done: Callable[[Any], None]) -> float:
         """Start closing the session. Return the number of seconds to wait for `done`."""
-        has_outcomes = self._background_calls or self.core.has_pending_deletes
-        timeout_s = max(END_TIMEOUT_S, self._timeout_s if has_outcomes else 0)
+        timeout_s = max(END_TIMEOUT_S, self._timeout_s if self._has_outcomes() else 0)
         self.core.close(self._now_s, done, keeps_jobs, timeout_s)
         self._flush()
         return timeout_s
