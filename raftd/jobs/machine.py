@@ -31,14 +31,13 @@ from raftd.jobs.handlers import (
     parent_closing,
     put_runs,
     request_deduplication,
-    reservation_expiry,
     schedules,
     tube_operations,
 )
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import GatewayState
-from raftd.jobs.policies import job_expiry, rate_limit, records
+from raftd.jobs.policies import failures, job_expiry, rate_limit, records
 from raftd.jobs.sessions import clients, connections, subscriptions
 from raftd.jobs.snapshot.disposal import clear_in_steps
 from raftd.jobs.snapshot.hashes import is_comparable, summarize
@@ -317,9 +316,9 @@ def fire(queue: Queue, timer: Timer) -> None:
         reservations.dequeue(queue, job)
         placement.make_ready(queue, job, JobEventKind.DELAY_EXPIRED, None)
     elif kind is Kind.TTR:
-        reservation_expiry.ttr_expired(queue, queue.jobs[cast(int, id)])
+        failures.ttr_expired(queue, queue.jobs[cast(int, id)])
     elif kind is Kind.TIME_LIMIT:
-        reservation_expiry.time_limit_expired(queue, queue.jobs[cast(int, id)])
+        failures.time_limit_expired(queue, queue.jobs[cast(int, id)])
     elif kind is Kind.PAUSE:
         tube = queue.tubes[cast(str, id)]
         queue.timers.remove(timer)

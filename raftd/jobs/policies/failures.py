@@ -120,6 +120,25 @@ def end_attempt(
     retries.job_failed(queue, job, delay_ms, failure_event, report.sender)
 
 
+def ttr_expired(queue: Queue, job: Job) -> None:
+    """End the attempt of a job that was not touched in time."""
+    queue.edit_activity(job).timeouts += 1
+    queue.job_timeouts += 1
+    holder = queue.holder(job)
+    if holder is not None and not holder.holds(job):
+        holder = None  # a restarted node has reused the number of the session
+    end_attempt(queue, job, holder, Cause.TIME_TO_RUN, Report("the time to run expired"))
+
+
+def time_limit_expired(queue: Queue, job: Job) -> None:
+    """End the attempt of a job that has run for too long, and notify its worker."""
+    attempt = queue.tracking.attempts[job.id]
+    seconds = f"{(attempt.limit_ms - attempt.started_ms) / 1000:.3f}".rstrip("0").rstrip(".")
+    report = Report(f"the time limit of {seconds} s was exceeded")
+    attempts.notify_worker(queue, job, "time_limit")
+    end_attempt(queue, job, queue.holder(job), Cause.TIME_LIMIT, report)
+
+
 def _is_failure(queue: Queue, job: Job, holder: AnySession | None, cause: Cause) -> bool:
     if cause is Cause.RELEASED or cause is Cause.STOPPED:
         return False
