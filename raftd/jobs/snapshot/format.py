@@ -215,7 +215,7 @@ class UnfinishedPiece(Piece, frozen=True, tag=32):
 
 
 class PrefetchedPiece(Piece, frozen=True, tag=33):
-    """Reservation tokens of prefetched jobs (`queue.Clients`). Since feature level 7."""
+    """Reservation tokens of prefetched jobs (`state.Clients`). Since feature level 7."""
 
     tokens: list[int]
 
@@ -615,7 +615,6 @@ CapacityPiece = (
     | TubeBasesPiece
 )
 GroupPiece = GroupsPiece | OutdatedGroupsPiece | MembersPiece
-DependencyPiece = ParentPiece | ReplacementsPiece
 TrackingPiece = CancelledPiece | EndingsPiece | DeparturesPiece
 #: Pieces that hold session state.
 SessionStatePiece = (
@@ -644,7 +643,8 @@ AnyPiece = (
     | TrackingPiece
     | CapacityPiece
     | GroupPiece
-    | DependencyPiece
+    | ParentPiece
+    | ReplacementsPiece
     | HeadPiece
     | TubesPiece
     | JobsPiece

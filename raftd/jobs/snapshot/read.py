@@ -122,8 +122,7 @@ class Loader:
                 self._load_buried(machine.tubes[piece.tube], piece.ids)
             case p.GatewaysPiece():
                 for node, incarnation, is_open, seq in piece.rows:
-                    gateway = machine.gateways[node] = GatewayState(node, incarnation)
-                    gateway.is_open, gateway.seq = is_open, seq
+                    machine.gateways[node] = GatewayState(node, incarnation, is_open, seq)
             case p.UndispatchedPiece():
                 machine.undispatched.update((name, machine.tubes[name]) for name in piece.tubes)
             case p.PoliciesPiece():
@@ -149,9 +148,8 @@ class Loader:
             case p.HoldersPiece():
                 access.holders.update(piece.rows)
             case p.RecordsPiece():
-                (access.tube_audit_records if piece.is_tube_log else access.records).extend(
-                    piece.rows
-                )
+                log = access.tube_audit_records if piece.is_tube_log else access.records
+                log.extend(piece.rows)
             case p.DirectoriesPiece():
                 machine.directories.update(piece.rows)
             case p.TopicsPiece():
@@ -175,8 +173,10 @@ class Loader:
                 self._load_tracking(piece)
             case p.GroupsPiece() | p.OutdatedGroupsPiece() | p.MembersPiece():
                 self._load_groups(piece)
-            case p.ParentPiece() | p.ReplacementsPiece():
-                self._load_dependencies(piece)
+            case p.ParentPiece():
+                self._load_parent(piece)
+            case p.ReplacementsPiece():
+                machine.workflows.replacements.update(piece.rows)
             case _ if isinstance(piece, p.CapacityPiece):
                 self._load_capacity(piece)
             case p.EndPiece():
@@ -301,10 +301,7 @@ class Loader:
                     result_set = machine.sets.get_or_create((tube, set_name), self._share(owner))
                     if is_dropped:
                         machine.sets.drop(result_set)
-            case p.ValuesPiece():
-                for id, key, value_owner in piece.rows:
-                    self._load_value(id, key, value_owner)
-            case p.KeptValuesPiece():
+            case p.ValuesPiece() | p.KeptValuesPiece():
                 for value_row in piece.rows:
                     self._load_value(*value_row)
             case p.ErrorOwnersPiece():
@@ -342,19 +339,15 @@ class Loader:
         for row in piece.rows:
             groups.add_group(machine, table, *row)
 
-    def _load_dependencies(self, piece: p.DependencyPiece) -> None:
+    def _load_parent(self, piece: p.ParentPiece) -> None:
         machine, workflows = self._machine, self._machine.workflows
-        match piece:
-            case p.ParentPiece():
-                parent = Parent(piece.is_open, array("q"), dict(piece.outcomes))
-                parent = workflows.parents.setdefault(piece.id, parent)
-                parent.cancelled_up_to, parent.period_ms = piece.cancelled_up_to, piece.period_ms
-                parent.lacked = piece.lacked
-                parent.children.extend(piece.children)
-                workflows.child_count += len(piece.children)
-                parents_and_replacements.set_timer(machine, piece.id, piece.timer_ms)
-            case p.ReplacementsPiece():
-                workflows.replacements.update(piece.rows)
+        parent = Parent(piece.is_open, array("q"), dict(piece.outcomes))
+        parent = workflows.parents.setdefault(piece.id, parent)
+        parent.cancelled_up_to, parent.period_ms = piece.cancelled_up_to, piece.period_ms
+        parent.lacked = piece.lacked
+        parent.children.extend(piece.children)
+        workflows.child_count += len(piece.children)
+        parents_and_replacements.set_timer(machine, piece.id, piece.timer_ms)
 
     # -- sessions -----------------------------------------------------------------------------
 
