@@ -245,7 +245,7 @@ def place(
 ) -> None:
     """Add a new job with the options of `put` and their `rows`, and put it into its queue.
 
-    With `is_waiting`, the job is delayed until `dependencies.end_wait` is called.
+    With `is_waiting`, the job is delayed until `parents_and_replacements.end_wait` is called.
     """
     add(queue, job)
     if put is not None:

@@ -521,9 +521,8 @@ Payload = (
     | DiskLimit
 )
 
-_payload_encoder = msgspec.msgpack.Encoder()
 _payload_decoder: msgspec.msgpack.Decoder[Payload] = msgspec.msgpack.Decoder(Payload)
-encode_payload = _payload_encoder.encode
+encode_payload = msgspec.msgpack.Encoder().encode
 
 
 def decode_payload(data: bytes) -> Payload | None:

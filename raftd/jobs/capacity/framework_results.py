@@ -122,12 +122,12 @@ def _enqueue(queue: Queue, value: Value) -> None:
 def delete(queue: Queue, tube: str, key: str) -> None:
     """Remove a value if it exists."""
     if (value := find(queue, tube, key, queue.now_ms)) is not None:
-        _discard(queue, value, Departure.DELETED)
+        removal.discard_queued(queue, value, Departure.DELETED)
 
 
 def expire(queue: Queue, value: Job) -> None:
     queue.policies.expired += 1
-    _discard(queue, value, Departure.VALUE_EXPIRED)
+    removal.discard_queued(queue, value, Departure.VALUE_EXPIRED)
 
 
 def evict(queue: Queue, value: Value) -> None:
@@ -136,7 +136,7 @@ def evict(queue: Queue, value: Value) -> None:
     if value.keeping.is_final:
         id = _to_ending_id(name, value.key)
         queue.tracking.endings.add(id, name, "evicted", value.keeper.owner or "")
-    _discard(queue, value, Departure.VALUE_EVICTED)
+    removal.discard_queued(queue, value, Departure.VALUE_EVICTED)
 
 
 def was_evicted(queue: Queue, tube: str, key: str) -> bool:
@@ -147,12 +147,6 @@ def _to_ending_id(tube: str, key: bytes) -> int:
     """Return a hash that is negative, and therefore differs from all job ids."""
     digest = blake2b(b"%s %s" % (tube.encode(), key), digest_size=8).digest()
     return ~(int.from_bytes(digest) >> 1)
-
-
-def _discard(queue: Queue, value: Job, departure: Departure) -> None:
-    reservations.dequeue(queue, value)
-    removal.discard(queue, value, departure)
-    queue.drop_if_unused(value.tube)
 
 
 def store_notices(queue: Queue) -> None:

@@ -164,15 +164,6 @@ class SortedPages(Generic[T]):
         if len(page) < _SMALL_PAGE and len(lasts) > 1:
             self._merge_small_page(page_index)
 
-    def pop_min(self) -> T:
-        """Remove and return the smallest item. Raises IndexError if the collection is empty."""
-        page = self._pages[0]
-        item = page.pop(0)
-        self.count -= 1
-        if not page:
-            del self._pages[0], self._lasts[0]
-        return item
-
     def clear_in_steps(self) -> Iterator[None]:
         """Remove all items, several pages per iteration."""
         while self._pages:

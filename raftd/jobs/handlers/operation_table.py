@@ -105,12 +105,6 @@ def _delete(queue: Queue, session: AnySession, delete: o.Delete) -> r.Reply | No
     return _delete_each(queue, session, delete)
 
 
-def _get_operation(
-    session: ConnectionSession, command: c.Perform | c.Replay | c.ChangeSchedule
-) -> o.Operation:
-    return command.what
-
-
 #: Translations from connection commands to operations.
 TRANSLATIONS: dict[type, Callable[[ConnectionSession, Any], o.Operation]] = {
     c.Kick: lambda session, kick: o.Kick(session.used.name, kick.count),
@@ -121,9 +115,9 @@ TRANSLATIONS: dict[type, Callable[[ConnectionSession, Any], o.Operation]] = {
     c.PutUnique: lambda session, put: o.Put(
         put.tube, [put.job], put.key, put.fingerprint, put.unique
     ),
-    c.Perform: _get_operation,
-    c.Replay: _get_operation,
-    c.ChangeSchedule: _get_operation,
+    c.Perform: lambda session, command: command.what,
+    c.Replay: lambda session, command: command.what,
+    c.ChangeSchedule: lambda session, command: command.what,
 }
 
 #: The transition and permission check for each operation and untranslated command. If the check is

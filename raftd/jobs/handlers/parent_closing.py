@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.handlers import cancel_and_progress, idle_periods
@@ -59,9 +58,7 @@ def timer_fired(queue: Queue, id: int, due_ms: int) -> None:
         _cancel_next_child(queue, id)
     elif parent.is_open:
         queue.policies.expired += 1
-        reservations.dequeue(queue, job)
-        removal.discard(queue, job, Departure.PARENT_EXPIRED)
-        queue.drop_if_unused(job.tube)
+        removal.discard_queued(queue, job, Departure.PARENT_EXPIRED)
     elif not parent.pending:  # a child can have been added since the timer was set
         parents_and_replacements.end_wait(queue, job)
 

@@ -66,11 +66,8 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
 def _put_with_notices(
     queue: Queue, session: AnySession, put: o.Put, notices: o.Notices
 ) -> r.OperationReply:
-    access = queue.access
-    if queue.level < BUDGETS_LEVEL or (
-        access.is_enabled
-        and not access.has_right(session.login, Right.PUT, notices.tube, queue.now_ms)
-    ):
+    may_put = queue.access.allows(session.login, Right.PUT, notices.tube, queue.now_ms)
+    if queue.level < BUDGETS_LEVEL or not may_put:
         return _put_new(queue, session, replace(put, notices=None))
     notices = notices._replace(owner=permissions.identity(queue, session))
     reply = _put_new(queue, session, replace(put, notices=notices))

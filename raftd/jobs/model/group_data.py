@@ -8,7 +8,7 @@ from itertools import chain, islice
 from msgspec import Struct
 
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.schema.policy import Policy
+from raftd.schema.policy import NO_POLICY, Policy
 
 #: Minimum size of the groups that are listed separately, so that the largest are found quickly.
 LARGE_GROUP_JOBS = 16
@@ -27,8 +27,7 @@ class GroupRules(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_
 
     @classmethod
     def from_policy(cls, policy: Policy | None) -> GroupRules:
-        if policy is None:
-            return cls()
+        policy = policy or NO_POLICY
         return cls(policy.group_concurrency, policy.is_ordered, policy.holds_on_dead)
 
 

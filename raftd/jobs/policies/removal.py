@@ -15,6 +15,13 @@ def discard(queue: Queue, job: Job, departure: Departure) -> None:
     report_event(queue, job, departure.event, None)
 
 
+def discard_queued(queue: Queue, job: Job, departure: Departure) -> None:
+    """Dequeue and discard a job, and drop its tube if that is now unused."""
+    reservations.dequeue(queue, job)
+    discard(queue, job, departure)
+    queue.drop_if_unused(job.tube)
+
+
 def remove_if_cancelled(
     queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None
 ) -> bool:

@@ -233,7 +233,7 @@ def close_sessions(queue: Queue) -> None:
             closing.popleft()
             queue.steps += costs.session_close
             continue
-        session.reserved.pop_min()
+        session.reserved.remove(oldest)
         queue.steps += costs.requeue
         token, id = oldest
         job = queue.jobs.get(id)

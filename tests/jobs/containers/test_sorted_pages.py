@@ -33,7 +33,8 @@ def test_same_items_as_a_sorted_list(seed):
                 pages.add(item)
                 insort(plain, item)
         elif random.random() < 0.3:
-            assert pages.pop_min() == plain.pop(0)
+            assert pages.min() == plain[0]
+            pages.remove(plain.pop(0))
         else:
             item = plain.pop(random.randrange(len(plain)))
             pages.remove(item)
