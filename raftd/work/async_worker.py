@@ -152,7 +152,6 @@ class Tasks:
             while await self._slots.acquire() and self._recycling.allow_reserve():
                 if (job := await self._source.reserve()) is None:
                     break
-                job.start()
                 self._start_task(self._run_job(job, functions[job.tube]))
                 if self._recycling.check_jobs():
                     self._source.stop()

@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager, suppress
+from math import inf
 from random import SystemRandom
 from typing import Any, Literal
 
@@ -92,6 +93,7 @@ class Attempt:
         self.task: asyncio.Task[Any] | None = None
         self._started_s = time.monotonic()
         self._ended_s: float | None = None
+        self._limit_s = inf
         self._result = b""
         #: Why the return value is not stored.
         self._result_problem: BaseException | None = None
@@ -109,8 +111,7 @@ class Attempt:
     @property
     def is_overdue(self) -> bool:
         """Whether the time limit has passed according to the worker's clock."""
-        limit_s = self.job.time_limit
-        return limit_s is not None and time.monotonic() > self._started_s + limit_s
+        return time.monotonic() > self._limit_s
 
     @property
     def stop_reason(self) -> str:
@@ -125,7 +126,13 @@ class Attempt:
 
     @contextmanager
     def _function_context(self) -> Iterator[None]:
-        """Record the block's exception at once: contextlib cannot re-raise a frozen dataclass."""
+        """Start the time limit, and record the block's exception at once.
+
+        The limit must not start earlier, because another function can block the event loop.
+        contextlib cannot re-raise an exception that is a frozen dataclass.
+        """
+        self._limit_s = time.monotonic() + (self.job.time_limit or inf)
+        self.job.start()
         previous = current_attempt.set(FunctionAttempt(self.job))
         with mark_puts(as_follow_ups=True):
             try:
@@ -174,7 +181,6 @@ class Attempt:
 
     async def call_bridged(self, function: JobFunction) -> None:
         """Run `call_async` for a job of the blocking client, and cancel it when the job stops."""
-        self.job.start()  # the wait for a blocked loop does not count toward the time limit
         await self.call_async(function, BridgedJob(self.job), Attempt.interrupt)
 
     def interrupt(self) -> None:

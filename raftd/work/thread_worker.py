@@ -263,7 +263,6 @@ class Threads:
             call_in_loop(self._loop, attempt.call_bridged(function))
             self._async_calls.remove(attempt)
         else:
-            job.start()
             attempt.call(function)
         if self._calls.pop(attempt, None) is None:
             return False

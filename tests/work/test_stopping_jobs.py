@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from unittest.mock import Mock
 
 import pytest
 
+from raftd.testing import make_async_job
 from raftd.testing.local_cluster import wait_for
 from raftd.work.commands import runner
+from raftd.work.outcome import Attempt
 from raftd.work.stuck_calls import MAX_ABANDONED, STUCK_STATUS
 from tests.work.harness import Worker, has_exited
 
@@ -210,3 +213,34 @@ def test_deleted_job_is_not_logged_as_dead_if_its_function_then_fails(queue, wor
     log = workers.run_burst("tasks:evaluate")
     assert "ZeroDivisionError" in log
     assert "dead after" not in log
+
+
+def test_time_limit_starts_in_the_same_step_as_its_function():
+    events = []
+
+    async def work(job):
+        events.append(f"begun {job.text}")
+
+    async def run(text):
+        job = make_async_job(text, time_limit=1)
+        job.start = lambda: events.append(f"started {text}")
+        await Attempt(job).call_async(work, job, Mock())
+
+    async def run_both():
+        await asyncio.gather(run("a"), run("b"))
+
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        runner.run(run_both())
+    assert events == ["started a", "begun a", "started b", "begun b"]
+
+
+def test_attempt_is_not_overdue_while_it_waits_for_its_function(monkeypatch):
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr(time, "monotonic", clock)
+    attempt = Attempt(make_async_job(time_limit=1))
+    clock.return_value = 10.0
+    assert not attempt.is_overdue
+    attempt.call(Mock())
+    assert not attempt.is_overdue
+    clock.return_value = 12.0
+    assert attempt.is_overdue

@@ -23,8 +23,8 @@ class JobSource:
     """The jobs of a process. `on_slot` is called for each further job that it may run at once.
 
     A replacement starts with fewer slots than `--threads`, and receives the others as the jobs of
-    its predecessors end. Call `adjust` and `job_ended` from one thread, and a job's `start`
-    when its function can begin.
+    its predecessors end. Call `adjust` and `job_ended` from one thread. `Attempt` starts the
+    time limit of a job.
     """
 
     def __init__(
