@@ -49,7 +49,7 @@ class Tasks:
         self._failure_log = FailureLog(self._client)
         self._source: JobSource
         self._abandoned = AbandonedCalls()
-        self._executor = AttemptExecutor()
+        self._executor = AttemptExecutor(options.concurrency)
         self._slots = asyncio.Semaphore(0)
         #: The tasks that wait for functions and report their outcomes.
         self._tasks: set[asyncio.Task[None]] = set()

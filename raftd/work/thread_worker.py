@@ -62,7 +62,7 @@ class Threads:
         self._functions = functions
         self._async_tubes = {tube for tube, function in functions.items() if is_async(function)}
         self._loop = asyncio.new_event_loop() if self._async_tubes else None
-        self._executor = AttemptExecutor()
+        self._executor = AttemptExecutor(options.concurrency)
         self._client = Client(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
         self._failure_log = FailureLog(self._client)
         self._source: JobSource

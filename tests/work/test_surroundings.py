@@ -7,6 +7,7 @@ import logging
 import os
 import signal
 import sys
+import threading
 from dataclasses import dataclass
 from unittest.mock import Mock
 
@@ -16,6 +17,7 @@ from raftd.client.calls import arguments
 from raftd.testing import make_async_job, make_job
 from raftd.work import signals, supervisor
 from raftd.work.commands.runner import CommandRunner
+from raftd.work.loop.executor import AttemptExecutor
 from raftd.work.outcome import Attempt
 from raftd.work.startup import launch
 from raftd.work.tracebacks import sanitize_traceback
@@ -110,3 +112,10 @@ def test_async_function_that_returns_a_coroutine_fails():
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         runner.run(attempt.call_async(work, attempt.job, Mock()))
     assert "coroutine object that will never be run" in str(attempt.error)
+
+
+def test_each_running_job_can_have_a_thread():
+    barrier = threading.Barrier(50, timeout=10)
+    with AttemptExecutor(barrier.parties) as executor:
+        calls = [executor.submit(barrier.wait) for _ in range(barrier.parties)]
+    assert [call.exception() for call in calls] == [None] * barrier.parties

@@ -20,9 +20,9 @@ T = TypeVar("T")
 class AttemptExecutor(ThreadPoolExecutor):
     """A pool that knows the attempt of each thread, and has spare threads for abandoned calls."""
 
-    def __init__(self) -> None:
-        default_size = min(32, (os.cpu_count() or 1) + 4)
-        super().__init__(default_size + MAX_ABANDONED, thread_name_prefix="asyncio")
+    def __init__(self, concurrency: int) -> None:
+        size = max(concurrency, min(32, (os.cpu_count() or 1) + 4))  # at least asyncio's default
+        super().__init__(size + MAX_ABANDONED, thread_name_prefix="asyncio")
         self._jobs: dict[threading.Thread, AsyncJob | None] = {}
 
     @property
