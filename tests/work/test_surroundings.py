@@ -119,3 +119,9 @@ def test_each_running_job_can_have_a_thread():
     with AttemptExecutor(barrier.parties) as executor:
         calls = [executor.submit(barrier.wait) for _ in range(barrier.parties)]
     assert [call.exception() for call in calls] == [None] * barrier.parties
+
+
+def test_stop_iteration_in_a_thread_becomes_an_error_that_a_task_can_receive():
+    with AttemptExecutor(1) as executor:
+        error = executor.submit(next, iter(())).exception()
+    assert (type(error), type(error.__cause__)) == (RuntimeError, StopIteration)

@@ -38,6 +38,8 @@ class AttemptExecutor(ThreadPoolExecutor):
             self._jobs[threading.current_thread()] = job
             try:
                 return function(*arguments, **named)
+            except StopIteration as error:  # in Python 3.11, the awaiting task would wait forever
+                raise RuntimeError("the function raised StopIteration") from error
             finally:
                 del self._jobs[threading.current_thread()]
 
