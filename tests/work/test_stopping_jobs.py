@@ -173,9 +173,10 @@ def test_mixed_worker_cancels_a_stuck_task_again(queue, workers):
     workers.wait_for("not cancelled", 2)
 
 
-def test_time_limit_does_not_run_while_a_job_waits_for_a_blocked_event_loop(queue, workers):
+@pytest.mark.parametrize("flags", [(), ("--burst",)])
+def test_time_limit_does_not_run_while_a_job_waits_for_a_blocked_event_loop(flags, queue, workers):
     queue.put(workers.tube, "block")
-    workers.start("tasks:work_async", f"{workers.tube}.other=tasks:work", "--threads", "2")
+    workers.start("tasks:work_async", f"{workers.tube}.other=tasks:work", "--threads", "2", *flags)
     workers.wait_for("begun block")
     job = queue.put(workers.tube, "next", time_limit=0.05)
     wait_for(lambda: queue.peek(job).age > 0.5, 20, "the time limit would have passed")

@@ -7,6 +7,7 @@ tubes. It waits neither for a delay nor for an operator, even indirectly.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -166,14 +167,15 @@ class Burst:
             await resolve(self._client.connect(_CONNECT_TIMEOUT_S))
         timeout_s, is_last_try, logged = 0.0, False, ""
         while not self._has_ended:
-            self._running = [job for job in self._running if job.is_held]
-            job = await resolve(self._client.reserve(*self._tubes, timeout=timeout_s))
+            job = await self._reserve_beside_running_jobs()
+            if job is None and not self._has_ended:
+                job = await resolve(self._client.reserve(*self._tubes, timeout=timeout_s))
             if job is not None:
                 self._running.append(job)
                 return job
             if is_last_try:
                 self.stop()
-            elif self._running or self._has_predecessors() or await self._is_rate_limited():
+            elif self._has_predecessors() or await self._is_rate_limited():
                 timeout_s = _RESERVE_TIMEOUT_S
             elif expected := await self._dependents.find_expected():
                 if timeout_s and expected != logged:
@@ -182,6 +184,26 @@ class Burst:
             else:  # a job can have become ready during the checks
                 timeout_s, is_last_try = 0.0, True
         return None
+
+    async def _reserve_beside_running_jobs(self) -> Any:
+        """Wait for a job until no job is running. Return None if none has arrived.
+
+        A plain reserve would start its time limit while a running job can block the event loop.
+        """
+        if not self._has_running_jobs():
+            return None
+        jobs = self._client.jobs(*self._tubes, auto_start=False)
+        try:
+            while self._has_running_jobs() and not self._has_ended:
+                with suppress(TimeoutError):
+                    return await resolve(jobs.get(_RESERVE_TIMEOUT_S))
+            return None
+        finally:
+            jobs.stop()
+
+    def _has_running_jobs(self) -> bool:
+        self._running = [job for job in self._running if job.is_held]
+        return bool(self._running)
 
     def set_aside(self, job: Any) -> None:
         """Do not wait for a job that stays reserved."""
