@@ -49,7 +49,7 @@ class Tasks:
         self._failure_log = FailureLog(self._client)
         self._source: JobSource
         self._abandoned = AbandonedCalls()
-        self._executor = AttemptExecutor()
+        self._executor = AttemptExecutor(options.concurrency)
         self._slots = asyncio.Semaphore(0)
         #: The tasks that wait for functions and report their outcomes.
         self._tasks: set[asyncio.Task[None]] = set()
@@ -152,7 +152,6 @@ class Tasks:
             while await self._slots.acquire() and self._recycling.allow_reserve():
                 if (job := await self._source.reserve()) is None:
                     break
-                job.start()
                 self._start_task(self._run_job(job, functions[job.tube]))
                 if self._recycling.check_jobs():
                     self._source.stop()
