@@ -15,7 +15,7 @@ RETRY_SOON = {"Retry-After": "1"}
 #: The first path segments of the topics API (`web/topics.py`).
 TOPIC_PATHS = ("topic", "message", "status")
 #: The status in the topics API for each status of a problem that this API defines.
-_TOPIC_STATUSES = {400: 400, 404: 404, 405: 405, 408: 400, 413: 400, 503: 503}
+_TOPIC_STATUSES = {400: 400, 404: 404, 405: 405, 413: 400, 503: 503}
 _REASON_CHARACTERS = 200
 
 
