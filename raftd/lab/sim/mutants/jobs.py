@@ -57,7 +57,7 @@ def _waiting_sessions_not_notified_of_a_ready_job(original: Any) -> Any:
     return make_ready
 
 
-@mutant("run of puts passes waiting sessions", placement, "insert")
+@mutant("run of puts passes waiting sessions", placement, "insert", seed=3)
 def _run_of_puts_passes_waiting_sessions(original: Any) -> Any:
     def insert(queue: Queue, tube: Any, new: Any, bodies: Any, *args: Any, **names: Any) -> Any:
         waiters = tube.waiters

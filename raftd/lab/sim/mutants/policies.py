@@ -172,7 +172,7 @@ def _temporary_tube_expires_while_its_session_exists(original: Any) -> Any:
     return property(lambda tube: bool(tube.watching or tube.reserved))
 
 
-@mutant("use of a tube does not postpone its expiration", tube_expiry, "renew")
+@mutant("use of a tube does not postpone its expiration", tube_expiry, "renew", seed=20)
 def _use_of_a_tube_does_not_postpone_its_expiration(original: Any) -> Any:
     return lambda machine, tubes: original(
         machine, [tube for tube in tubes if tube.lease and not tube.lease.timer_ms]

@@ -28,7 +28,12 @@ def _index_before_term(original: Any) -> Any:
     return lambda self, index, term: (index, term) >= (self.last_index, self.last_term)
 
 
-@mutant("wall clocks count in addition to estimates", LogClock, "start_as_leader", seed=1100)
+@mutant(
+    "wall clocks count in addition to estimates",
+    LogClock,
+    "start_as_leader",
+    focus=Focus({"wall clock": 12, "kill": 8}),
+)
 def _wall_clocks_count(original: Any) -> Any:
     def start_as_leader(
         self: LogClock, term: int, stamp: int, estimates: Any, wall_clocks_ms: Any, now_ms: int
@@ -57,12 +62,12 @@ def _vote_reset_within_a_term(original: Any) -> Any:
     return become
 
 
-@mutant("vote without a log check", Log, "is_up_to_date")
+@mutant("vote without a log check", Log, "is_up_to_date", seed=4)
 def _vote_without_a_log_check(original: Any) -> Any:
     return lambda self, index, term: True
 
 
-@mutant("CheckQuorum disabled", Leader, "tick")
+@mutant("CheckQuorum disabled", Leader, "tick", seed=2)
 def _check_quorum_disabled(original: Any) -> Any:
     def tick(self: Leader, ticks: int) -> None:
         self._raft.elapsed_ticks = 0
@@ -280,7 +285,7 @@ def _follower_confirms_its_own_read(original: Any) -> Any:
     return lambda self, peer: True
 
 
-@mutant("read round reused", PendingReads, "start_round", seed=67)
+@mutant("read round reused", PendingReads, "start_round", focus=Focus({"deaf leader": 8}))
 def _read_round_reused(original: Any) -> Any:
     def start_round(self: PendingReads, commit_index: int) -> bool:
         if not original(self, commit_index):
@@ -405,7 +410,7 @@ def _joint_configuration_left_early(original: Any) -> Any:
     return commit_advanced
 
 
-@mutant("concurrent membership changes", MembershipChanges, "change", seed=572)
+@mutant("concurrent membership changes", MembershipChanges, "change", seed=21)
 def _concurrent_changes(original: Any) -> Any:
     def change(self: MembershipChanges, make: Any) -> int:
         return self._append(make(self._raft.membership.latest))

@@ -69,7 +69,7 @@ def _missing_directory_fsync(original: Any) -> Any:
     return lambda self, path: None if path.endswith("/log") else original(self, path)
 
 
-@mutant("fsync error ignored", MemoryFile, "sync", seed=4)
+@mutant("fsync error ignored", MemoryFile, "sync", seed=12)
 def _fsync_error_ignored(original: Any) -> Any:
     def sync(self: MemoryFile) -> None:
         try:

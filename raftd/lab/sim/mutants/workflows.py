@@ -124,7 +124,7 @@ def _stale_job_retried_before_its_replacement(original: Any) -> Any:
     return lambda queue, job: False
 
 
-@mutant("successors put after a lost reservation", operation_table, "TRANSITIONS")
+@mutant("successors put after a lost reservation", operation_table, "TRANSITIONS", seed=2)
 def _successors_put_after_a_lost_reservation(original: Any) -> Any:
     def delete_and_put(original: Any, queue: Queue, session: Any, step: o.DeleteAndPut) -> Any:
         last_id, reply = queue.last_id, original(queue, session, step)
