@@ -79,12 +79,16 @@ def _check_recovery(world: SlotWorld) -> None:
 
 def _find_problem(world: SlotWorld) -> str:
     """Describe why the cluster has not recovered yet, or return ""."""
+    # A leader's uncommitted entry can still close a gateway, which disconnects its clients.
+    rafts = [process.node.raft for process in world.processes]
+    proposed = [raft.log.last_index for raft in rafts if raft.is_leader]
+    last_index = max([world.checks.commit_index, *proposed])
     nodes = []
     for machine in world.deployed:
         if machine.process is None:
             return f"slot {machine.slot} has no node"
         node = machine.process.node
-        is_current = node.machine.applied_index >= world.checks.commit_index
+        is_current = node.machine.applied_index >= last_index
         is_ready = node.raft.leader and not node.catch_up.is_behind()
         if not (is_current and is_ready and node.is_gateway_open):
             return f"node {node.config.node} has not caught up with a leader"
