@@ -204,7 +204,7 @@ class TwistedDriver(LoopDriver, Service):
     def _watch_clock(self, offset_s: float) -> None:
         """Wake the reactor if the wall clock is set back, which delays all of its timers."""
         while not self.core.is_closed:
-            time.sleep(_CLOCK_CHECK_S)
+            time.sleep(_CLOCK_CHECK_S)  # no portable event reports a step of the clock
             previous_s, offset_s = offset_s, self._offset_s
             if offset_s < previous_s - _CLOCK_CHECK_S:
                 self._reactor.callFromThread(self._clock_set_back)
