@@ -117,8 +117,8 @@ class Leadership:
     def has_space(self) -> bool | None:
         """Whether the active nodes with enough disk space form a quorum.
 
-        The value is None if too few nodes are active, or if this leader was just elected and more
-        replies may arrive.
+        The value is None if too few nodes are active, or if this leader was just elected and the
+        replies that may still arrive could complete that quorum.
         """
         raft, followers = self._raft, self._replication.progress
         active = {peer for peer in followers if self._replication.is_active(peer)} | {raft.node}
@@ -130,7 +130,9 @@ class Leadership:
         }
         if raft.is_low_on_disk:
             unavailable.add(raft.node)
-        if has_majority(raft.membership.voter_sets, active - unavailable):
+        voter_sets = raft.membership.voter_sets
+        if has_majority(voter_sets, active - unavailable):
             return True
-        is_known = active >= raft.voters or not self.is_new
-        return False if is_known and has_majority(raft.membership.voter_sets, active) else None
+        if self.is_new and has_majority(voter_sets, raft.voters - (active & unavailable)):
+            return None
+        return False if has_majority(voter_sets, active) else None

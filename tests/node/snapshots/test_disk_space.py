@@ -377,6 +377,22 @@ def test_new_leader_with_low_disk_waits_for_other_nodes():
     assert announced(cluster, heir, since) == []
 
 
+def test_new_leader_awaits_no_reply_that_cannot_give_a_quorum_with_space():
+    """Otherwise puts take the space that the nodes need for their next snapshot."""
+    cluster = started()
+    old = cluster.leader
+    heir, absent = (node for node in cluster.config.voters if node != old)
+    cluster.crash(absent)
+    cluster[old].administer(TransferLeadership(heir), lambda result: None)
+    raft = cluster[heir].raft
+    assert cluster.run(1_000, lambda: raft.is_leader and raft.replication.is_active(old))
+    assert raft.leadership.is_new
+    raft.is_low_on_disk = True
+    assert raft.leadership.has_space is None
+    raft.progress[old].is_low_on_disk = True
+    assert raft.leadership.has_space is False
+
+
 def test_restarted_node_reports_low_disk_space_immediately():
     cluster = started()
     low = [node for node in cluster.config.voters if node != cluster.leader]
