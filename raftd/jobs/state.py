@@ -250,11 +250,12 @@ class Queue:
         return gateway.sessions.get(session) if gateway is not None else None
 
     def holder(self, job: Job) -> AnySession | None:
-        """Return the session that reserved `job`, or None if it has ended."""
+        """Return the session that holds the reserved `job`, or None if it has ended."""
         node, number = job.activity.holder
         gateway = self.gateways.get(node)
         if gateway is not None:
-            return gateway.sessions.get(number)
+            session = gateway.sessions.get(number)  # a restarted node reuses the numbers
+            return session if session is not None and session.holds(job) else None
         return self.clients.sessions.get(number) if node == NO_NODE else None
 
     def edit_activity(self, job: Job) -> Activity:

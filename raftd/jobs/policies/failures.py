@@ -124,10 +124,7 @@ def ttr_expired(queue: Queue, job: Job) -> None:
     """End the attempt of a job that was not touched in time."""
     queue.edit_activity(job).timeouts += 1
     queue.job_timeouts += 1
-    holder = queue.holder(job)
-    if holder is not None and not holder.holds(job):
-        holder = None  # a restarted node has reused the number of the session
-    end_attempt(queue, job, holder, Cause.TIME_TO_RUN, Report("the time to run expired"))
+    end_attempt(queue, job, queue.holder(job), Cause.TIME_TO_RUN, Report("the time to run expired"))
 
 
 def time_limit_expired(queue: Queue, job: Job) -> None:

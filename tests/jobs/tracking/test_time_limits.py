@@ -9,6 +9,8 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy
+from raftd.schema.users import Right
+from tests.jobs.capacity.harness import ANN, Tenants
 from tests.jobs.tracking.harness import CHANGED, TTR_MS, Tracked
 
 LIMITED = Policy(time_limit_ms=1_500)
@@ -153,3 +155,16 @@ def test_limits_that_expire_together_are_spread_over_entries():
     assert queue.settle() >= 3
     assert len(queue.notices) == queue.machine.counts.ready == 1_500
     assert queue.is_bounded()
+
+
+@pytest.mark.parametrize("time_limit_ms", [0, 1_500])
+def test_a_timeout_does_not_count_for_a_later_session_with_the_number_of_the_worker(time_limit_ms):
+    queue = Tenants()
+    other = queue.user("eve", (Right.PUT, "other"))
+    id = queue.put(time_limit_ms=time_limit_ms).first
+    queue.reserve()
+    queue.do(c.Leave(ANN))
+    queue.entry(c.OpenGateway(1, 2))
+    queue.entry(c.Batch(1, 2, 1, [c.LogIn(ANN, other)]))
+    queue.later(60_000)
+    assert queue.machine.kept_errors[id].owner == ""
