@@ -24,7 +24,7 @@ import msgspec
 from raftd.errors import CorruptionError
 from raftd.storage.disk_worker import Worker, run_operation
 from raftd.storage.file_check import FileCheck
-from raftd.storage.filesystem import FileSystem, is_temporary, remove_if_exists
+from raftd.storage.filesystem import FileSystem, is_temporary, remove_if_exists, remove_other_files
 
 _T = TypeVar("_T")
 
@@ -187,12 +187,8 @@ class BodyFiles:
         self.damage_count = len(self.damaged)
         kept = {body_path(directory, number) for number in self.closed}
         kept.update(map(self._mark_path, self.damaged))
-        names = fs.names(directory)
-        for name in names:
-            if f"{directory}/{name}" not in kept:
-                fs.remove(f"{directory}/{name}")
-        if names:
-            fs.sync_directory(directory)
+        if fs.names(directory):
+            remove_other_files(fs, directory, kept)
 
     def _mark_path(self, number: int) -> str:
         return f"{self.directory}/{number:016x}{_MARK_SUFFIX}"

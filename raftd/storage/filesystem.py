@@ -10,7 +10,7 @@ import fcntl
 import os
 import shutil
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import closing, suppress
 from typing import Protocol
 
@@ -164,6 +164,15 @@ def remove_if_exists(fs: FileSystem, path: str) -> None:
     """Remove a file unless it is already missing."""
     if fs.exists(path):
         fs.remove(path)
+
+
+def remove_other_files(fs: FileSystem, directory: str, kept_paths: Container[str]) -> None:
+    """Durably remove all files but `kept_paths`. Subdirectories, such as `lost+found`, remain."""
+    for name in fs.names(directory):
+        if f"{directory}/{name}" not in kept_paths:
+            with suppress(IsADirectoryError):
+                fs.remove(f"{directory}/{name}")
+    fs.sync_directory(directory)
 
 
 def recreate_if_removed(fs: FileSystem, directory: str) -> None:

@@ -48,6 +48,7 @@ from raftd.storage.filesystem import (
     list_by_number,
     recreate_if_removed,
     remove_if_exists,
+    remove_other_files,
 )
 
 _T = TypeVar("_T")
@@ -311,10 +312,7 @@ class Snapshots:
         """Remove old, incomplete and temporary files left by earlier processes."""
         self._fs.make_directory(self.directory)
         newest = self._path(self.newest) if self.newest is not None else ""
-        for name in self._fs.names(self.directory):
-            if f"{self.directory}/{name}" != newest:
-                self._fs.remove(f"{self.directory}/{name}")
-        self._fs.sync_directory(self.directory)
+        remove_other_files(self._fs, self.directory, {newest})
 
     def pieces(self) -> Iterator[bytes]:
         """Return the pieces of the newest snapshot. Raises CorruptionError."""

@@ -213,6 +213,21 @@ def test_node_starts_after_a_tail_that_is_a_whole_segment_was_accepted(tmp_path)
     assert (opened.entries, opened.identity.uncertain) == ([entry(1)], False)
 
 
+@pytest.mark.parametrize("directory", ["snap", "bodies", "log"])
+def test_node_starts_beside_a_directory_that_the_file_system_has_created(tmp_path, directory):
+    machine, owner = Machine(), Identity(1, "t", (1, 2, 3))
+    machine.store = new_store(machine, RealFileSystem(), str(tmp_path), owner, 1)
+    machine.store.open()
+    machine.write([entry(1)])
+    machine.store.close(lambda: None)
+    (foreign := tmp_path / directory / "lost+found").mkdir(parents=True)
+    store = new_store(machine, RealFileSystem(), str(tmp_path), owner, 2)
+    opened = store.open()
+    store.close(lambda: None)
+    assert opened.entries == [entry(1)]
+    assert foreign.is_dir()
+
+
 def test_snapshot_is_rescued_if_the_log_directory_is_missing():
     machine = stopped(snapshot_index=4)
     machine.start()
