@@ -49,6 +49,10 @@ def test_seeds_have_no_violations():
     )
 
 
+def test_an_altered_state_is_checked_by_a_scrub_that_starts_after_the_alteration():
+    assert run_seed(90262182).violation == ""
+
+
 def test_a_seed_upgrades_a_cluster_from_the_previous_level():
     options = draw(264)
     assert options.level == FEATURE_LEVEL - 1

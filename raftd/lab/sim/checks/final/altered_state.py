@@ -102,6 +102,9 @@ def _keep_scrubbing(process: Process) -> None:
 
 def _check_dispute(sim: Simulation, process: Process, other: int, is_in_summary: bool) -> None:
     if not is_in_summary:
+        # A comparison in progress may have its digest from before the alteration.
+        comparison = process.node.comparison
+        sim.wait(_TIMEOUT_MS, lambda: not comparison.is_running, lambda: "I58: a scrub never ends")
         _keep_scrubbing(process)
     sim.wait(
         _TIMEOUT_MS,
