@@ -50,6 +50,7 @@ class SourceCluster(ProcessCluster):
         return result.stdout
 
 
+@pytest.mark.load
 @pytest.mark.parametrize("level", RELEASED)
 def test_current_commands_work_with_a_released_node(tmp_path, tmp_path_factory, level):
     source = extract_source(level, tmp_path_factory.mktemp("released"))
@@ -67,6 +68,7 @@ def test_current_commands_work_with_a_released_node(tmp_path, tmp_path_factory, 
         assert "refused" not in cluster.log(1)
 
 
+@pytest.mark.load
 @pytest.mark.parametrize("level", CLIENT_LEVELS)
 def test_released_commands_work_with_a_current_node(tmp_path, tmp_path_factory, monkeypatch, level):
     source = extract_source(level, tmp_path_factory.mktemp("released"))

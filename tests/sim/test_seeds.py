@@ -38,6 +38,7 @@ SEEDS = int(os.environ.get("SIM_SEEDS", "4"))
 RAFTD = str(Path(sys.executable).parent / "raftd")
 
 
+@pytest.mark.load
 def test_seeds_have_no_violations():
     with ProcessPoolExecutor(2) as pool:
         outcomes = list(pool.map(run_seed, range(START, START + SEEDS)))
@@ -49,6 +50,7 @@ def test_seeds_have_no_violations():
     )
 
 
+@pytest.mark.load
 def test_an_altered_state_is_checked_by_a_scrub_that_starts_after_the_alteration():
     assert run_seed(90262182).violation == ""
 
@@ -233,7 +235,7 @@ def test_outdated_mutant_does_not_count_as_detected(error, monkeypatch):
     assert "does not match the current code" in console.file.getvalue()
 
 
-@pytest.mark.parametrize("seed", ["3", "23"])
+@pytest.mark.parametrize("seed", [pytest.param("3", marks=pytest.mark.load), "23"])
 def test_replay_is_independent_of_hash_seed(seed):
     def replay(hash_seed: str) -> str:
         done = subprocess.run(
