@@ -6,6 +6,7 @@ import os
 import socket
 import threading
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
@@ -149,13 +150,19 @@ def _forward(local: socket.socket, remote: socket.socket) -> None:
                     local.sendall(data)
 
 
-def _call_nonblocking(call: Any, argument: Any) -> Any:
-    """Call a TLS socket method. Raises BlockingIOError if it would block."""
+@cache
+def _load_blocking_errors() -> tuple[type[OSError], ...]:
+    """Return the errors of a call that would block. A finalizer at exit could not import them."""
     import ssl
 
+    return ssl.SSLWantReadError, ssl.SSLWantWriteError
+
+
+def _call_nonblocking(call: Any, argument: Any) -> Any:
+    """Call a TLS socket method. Raises BlockingIOError if it would block."""
     try:
         return call(argument)
-    except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+    except _load_blocking_errors():
         raise BlockingIOError from None
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import select
 import socket
 import ssl
+import sys
 import threading
 from contextlib import closing, suppress
 from pathlib import Path
@@ -23,7 +24,7 @@ from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.testing import StringTransport
 
-from raftd.client import AsyncClient
+from raftd.client import AsyncClient, Client
 from raftd.client.admin_connection import AdminConnection
 from raftd.client.drivers.twisted import build_tls_wrapper
 from raftd.client.tls import SecureSocket, TlsFiles, parse_tls_files, tunnel
@@ -272,3 +273,13 @@ def test_files_are_reloaded_after_a_change_of_directory(directory, tmp_path, mon
     (directory / "me.token").write_text("new")
     assert queue._tls.context().get_ca_certs()
     assert queue._credentials.read().token == "new"
+
+
+def test_connection_needs_no_import_when_the_interpreter_exits(tmp_path, monkeypatch):
+    with SecureCluster(tmp_path, 1) as cluster:
+        cluster.leader()
+        host, port = cluster.address(1, "client")
+        with Client(f"raftds://{host}:{port}?{urlencode(cluster.tls._asdict())}") as queue:
+            queue.connect()
+            monkeypatch.setitem(sys.modules, "ssl", None)
+            assert queue.put("exit", "a")
