@@ -45,6 +45,15 @@ ThreadSubscription = Subscription
 
 #: Clients that `ThreadDriver.shared` has returned, by process id, arguments and $RAFTD_TOKEN.
 _shared: dict[tuple[int, str, int, Duration | None, str | None], Any] = {}
+#: Clients that the program has not begun to close.
+_open: set[ThreadDriver] = set()
+
+
+@atexit.register
+def _finish_all_outcomes() -> None:
+    """Wait for pending outcomes before Python stops the I/O threads; finalizers run too late."""
+    for driver in _open.copy():
+        driver._finish_outcomes()
 
 
 class ThreadDriver(Driver):
@@ -86,6 +95,7 @@ class ThreadDriver(Driver):
         self._mailbox = Mailbox(self._lock, self._wake)
         self._thread = threading.Thread(target=self._run, name="raftd client", daemon=True)
         self._thread.start()
+        _open.add(self)
         # With gevent, a signal handler can interrupt the I/O thread as well.
         if self._thread.native_id != threading.get_native_id():
             self._mailbox.main_ident = threading.main_thread().ident
@@ -137,6 +147,7 @@ class ThreadDriver(Driver):
 
     def _end(self, keeps_jobs: bool) -> object:
         """End the session. Return the reply, or None if no reply arrived."""
+        _open.discard(self)
         if os.getpid() != self._pid or self.core.is_closed:
             return None
         replies = self._new_queue()

@@ -230,7 +230,17 @@ def test_connection_ends_with_the_thread(cluster):
 
 #: Make a call in a finalizer that runs after Python has stopped the daemon threads.
 _FINALIZER = """
-import os, sys, threading
+import atexit, os, sys, threading
+
+def take_lock():  # as if the thread was stopped with the lock held
+    is_exiting.wait()
+    queue._lock.acquire()
+
+is_exiting, thread = threading.Event(), threading.Thread(target=take_lock, daemon=True)
+thread.start()
+atexit.register(thread.join)
+atexit.register(is_exiting.set)  # after the client's own handler
+
 from raftd.client import Client, Unreachable
 
 class Owner:
@@ -242,9 +252,6 @@ class Owner:
 
 queue, owner = Client(sys.argv[1]), Owner()
 owner.call = getattr(queue, sys.argv[2])
-thread = threading.Thread(target=queue._lock.acquire)  # as if it was stopped with the lock held
-thread.start()
-thread.join()
 """
 
 
@@ -273,6 +280,43 @@ def test_shared_client_sends_its_deletes_before_a_child_process_exits(cluster):
         id = queue.put("child", "a")
         subprocess.run([sys.executable, "-c", _CHILD_PROCESS, url(cluster)], check=True, timeout=60)
         assert queue.peek(id) is None
+
+
+#: Exit with an open client, while a delete waits for a batch and another job is running.
+_OPEN_CLIENT = """
+import sys
+from raftd.client import Client
+from raftd.client.core.deletes import DeleteBatch
+
+DeleteBatch.is_due = lambda batch, in_flight: False
+queue = Client(sys.argv[1])
+finished, running = queue.reserve("open"), queue.reserve("open")
+finished.delete(wait=False)
+"""
+
+
+def test_open_client_sends_its_deletes_at_exit_but_releases_no_job(cluster):
+    with Client(url(cluster)) as queue:
+        finished, running = queue.put_many("open", ["a", "b"])
+        subprocess.run([sys.executable, "-c", _OPEN_CLIENT, url(cluster)], check=True, timeout=60)
+        assert queue.peek(finished) is None
+        job = queue.peek(running)
+        assert job.state == "reserved" or job.attempts == 1
+
+
+def test_exit_does_not_wait_for_a_client_that_is_closing(unreachable_url, monkeypatch):
+    """`raftd work` closes its client in a daemon thread, and limits the wait itself."""
+    awaited, callbacks = [], []
+    queue = Client(unreachable_url)
+    monkeypatch.setattr(Client, "_finish_outcomes", lambda client: awaited.append(client))
+    monkeypatch.setattr(queue.core, "close", lambda now_s, done, *_: callbacks.append(done))
+    thread._finish_all_outcomes()
+    (closing := threading.Thread(target=queue.close)).start()
+    wait_for(lambda: callbacks)
+    thread._finish_all_outcomes()
+    queue._invoke(callbacks[0])
+    closing.join()
+    assert awaited.count(queue) == 1
 
 
 def test_call_at_exit_fails_after_an_earlier_step(unreachable_url, monkeypatch):
