@@ -167,7 +167,7 @@ def remove_if_exists(fs: FileSystem, path: str) -> None:
 
 
 def remove_other_files(fs: FileSystem, directory: str, kept_paths: Container[str]) -> None:
-    """Durably remove all files but `kept_paths`. Subdirectories, such as `lost+found`, remain."""
+    """Durably remove all files but `kept_paths`. Subdirectories remain."""
     for name in fs.names(directory):
         if f"{directory}/{name}" not in kept_paths:
             with suppress(IsADirectoryError):
@@ -266,7 +266,8 @@ class RealFileSystem:
         os.close(self._locks.pop(path))
 
     def names(self, path: str) -> list[str]:
-        return sorted(os.listdir(path)) if os.path.isdir(path) else []
+        # `lost+found` belongs to the file system, so it must not count as a node's data.
+        return sorted(set(os.listdir(path)) - {"lost+found"}) if os.path.isdir(path) else []
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)

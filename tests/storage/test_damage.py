@@ -214,18 +214,31 @@ def test_node_starts_after_a_tail_that_is_a_whole_segment_was_accepted(tmp_path)
 
 
 @pytest.mark.parametrize("directory", ["snap", "bodies", "log"])
-def test_node_starts_beside_a_directory_that_the_file_system_has_created(tmp_path, directory):
+@pytest.mark.parametrize("name", ["lost+found", "saved"])
+def test_node_starts_beside_a_foreign_directory(tmp_path, directory, name):
     machine, owner = Machine(), Identity(1, "t", (1, 2, 3))
     machine.store = new_store(machine, RealFileSystem(), str(tmp_path), owner, 1)
     machine.store.open()
     machine.write([entry(1)])
     machine.store.close(lambda: None)
-    (foreign := tmp_path / directory / "lost+found").mkdir(parents=True)
+    (foreign := tmp_path / directory / name).mkdir(parents=True)
     store = new_store(machine, RealFileSystem(), str(tmp_path), owner, 2)
     opened = store.open()
     store.close(lambda: None)
     assert opened.entries == [entry(1)]
     assert foreign.is_dir()
+
+
+def test_lost_and_found_is_neither_earlier_data_nor_part_of_a_copy(tmp_path):
+    machine, copies = Machine(), []
+    (tmp_path / "snap/lost+found").mkdir(parents=True)
+    machine.store = new_store(machine, RealFileSystem(), str(tmp_path), Identity(1, "t", (1,)), 1)
+    machine.store.open()
+    (tmp_path / "log/lost+found").mkdir()
+    machine.store.keep_copy(copies.append)
+    machine.write([entry(1)])
+    machine.store.close(lambda: None)
+    assert copies == [f"{tmp_path}/diverged-0"]
 
 
 def test_snapshot_is_rescued_if_the_log_directory_is_missing():
