@@ -163,9 +163,9 @@ def _verdict_delay_ms(verdict: verdicts.Retry | verdicts.Snooze) -> int:
     return milliseconds("delay", verdicts.limit_delay_s(verdict.seconds))
 
 
-def flush() -> Call[None]:
+def flush(wait_s: float = 0) -> Call[None]:
     """Return a no-op call that completes after all earlier operations."""
-    return Call(operations.Touch([(0, 0)]), r.UnchangedJobs, ignore)
+    return Call(operations.Touch([(0, 0)]), r.UnchangedJobs, ignore, wait_s=wait_s)
 
 
 # -- read ---------------------------------------------------------------------------------------

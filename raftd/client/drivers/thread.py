@@ -17,6 +17,7 @@ from typing import Any, Self, cast
 
 from raftd.client.calls.base import Call, T
 from raftd.client.calls.jobs import flush
+from raftd.client.core.connection import log
 from raftd.client.core.core import END_TIMEOUT_S
 from raftd.client.core.deletes import can_batch
 from raftd.client.core.pending_requests import ignore
@@ -52,8 +53,10 @@ _open: set[ThreadDriver] = set()
 @atexit.register
 def _finish_all_outcomes() -> None:
     """Wait for pending outcomes before Python stops the I/O threads; finalizers run too late."""
-    for driver in _open.copy():
-        driver._finish_outcomes()
+    started_s = time.monotonic()
+    with suppress(KeyboardInterrupt):
+        for driver in _open.copy():
+            driver._finish_outcomes(time.monotonic() - started_s)
 
 
 class ThreadDriver(Driver):
@@ -125,11 +128,15 @@ class ThreadDriver(Driver):
                 created.close()
         return cast(Self, _shared[key])
 
-    def _finish_outcomes(self) -> None:
+    def _finish_outcomes(self, elapsed_s: float = 0) -> None:
         """Wait for pending outcomes. The client stays open, because threads can still run."""
-        with suppress(RaftdError):
-            if self._has_outcomes():
-                self._call(flush())
+        if self._mailbox.main_ident is None and self._thread.native_id != threading.get_native_id():
+            return  # the I/O thread is a greenlet of another thread, whose hub may not run again
+        if self._has_outcomes():
+            try:
+                self._call(flush(wait_s=-elapsed_s))
+            except RaftdError as error:
+                log.warning("could not finish all jobs at exit, so they may run again: %s", error)
 
     def _has_outcomes(self) -> bool:
         has_outcomes = super()._has_outcomes  # run it as a step, after the posted deletes

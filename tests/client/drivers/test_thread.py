@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -304,11 +305,41 @@ def test_open_client_sends_its_deletes_at_exit_but_releases_no_job(cluster):
         assert job.state == "reserved" or job.attempts == 1
 
 
+def test_clients_share_one_timeout_at_exit_and_report_it(unreachable_url, monkeypatch, caplog):
+    monkeypatch.setattr(thread, "_open", set())
+    monkeypatch.setattr(Client, "_has_outcomes", lambda client: True)
+    monkeypatch.setattr(thread, "flush", flush := Mock(wraps=thread.flush))
+    with Client(unreachable_url, timeout=0.2), Client(unreachable_url, timeout=0.2):
+        thread._finish_all_outcomes()
+    assert flush.call_args.kwargs["wait_s"] <= -0.2
+    assert caplog.text.count("may run again") == 2
+
+
+#: Leave a client with a pending delete in a native thread of gevent.
+_GEVENT_THREAD = """
+import gevent.monkey, sys
+gevent.monkey.patch_all()
+from raftd.client import Client
+
+def work():
+    queue = Client(sys.argv[1])
+    queue.put("gevent", "a")
+    queue.reserve("gevent").delete(wait=False)
+
+gevent.get_hub().threadpool.apply(work)
+"""
+
+
+def test_exit_does_not_wait_for_a_greenlet_of_another_thread(cluster):
+    command = [sys.executable, "-c", _GEVENT_THREAD, url(cluster)]
+    assert subprocess.check_output(command, stderr=subprocess.STDOUT, timeout=60) == b""
+
+
 def test_exit_does_not_wait_for_a_client_that_is_closing(unreachable_url, monkeypatch):
     """`raftd work` closes its client in a daemon thread, and limits the wait itself."""
     awaited, callbacks = [], []
     queue = Client(unreachable_url)
-    monkeypatch.setattr(Client, "_finish_outcomes", lambda client: awaited.append(client))
+    monkeypatch.setattr(Client, "_finish_outcomes", lambda client, _: awaited.append(client))
     monkeypatch.setattr(queue.core, "close", lambda now_s, done, *_: callbacks.append(done))
     thread._finish_all_outcomes()
     (closing := threading.Thread(target=queue.close)).start()
