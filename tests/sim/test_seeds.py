@@ -25,7 +25,7 @@ from raftd.errors import CorruptionError
 from raftd.lab import sim_runner
 from raftd.lab.sim import mutants
 from raftd.lab.sim.minimise import minimise
-from raftd.lab.sim.mutants.focus import GENERAL
+from raftd.lab.sim.mutants.focus import GENERAL, Focus
 from raftd.lab.sim.plan import draw, plan
 from raftd.lab.sim.seed import SeedRun
 from raftd.lab.sim_runner import find_detecting_seed, run_seed
@@ -53,6 +53,17 @@ def test_seeds_have_no_violations():
 @pytest.mark.load
 def test_an_altered_state_is_checked_by_a_scrub_that_starts_after_the_alteration():
     assert run_seed(90262182).violation == ""
+
+
+@pytest.mark.parametrize("seed", [1, 5])
+def test_an_altered_state_is_disputed_while_scrubs_overlap(seed):
+    """A comparison waits for the absent node for longer than the interval between scrubs."""
+    options = {"alters_state": True, "nodes": 4, "broken_at_the_end": 1, "sessions": 0}
+    focus = Focus({"client put": 5, "kill": 2}, {**options, "limits": {"scrub_interval_ms": 3_000}})
+    focused = focus.create_plan(seed)
+    run = SeedRun(focused.options, focused.events)
+    assert run.run().violation == ""
+    assert run._simulation.counts["(altered state disputed)"] == 1
 
 
 def test_a_seed_upgrades_a_cluster_from_the_previous_level():

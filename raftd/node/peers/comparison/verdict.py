@@ -12,7 +12,7 @@ Hashes = Mapping[int, Mapping[int, bytes]]
 
 
 class StateVerdict(NamedTuple):
-    """The result of a comparison at entry `at_index`, or the default if there was none.
+    """The result of a comparison at entry `at_index`, or the default if none had a result.
 
     `differing` are the peers with another hash than this node. `majority` are the nodes that have
     the hash of a majority of the voters; it is empty if there is no such hash. `is_confirmed` means
@@ -38,15 +38,17 @@ class StateVerdict(NamedTuple):
 def find_verdict(
     node: int, hashes: Hashes, voter_sets: VoterSets, copies: Set[int] = frozenset()
 ) -> StateVerdict:
-    """Return the verdict of `node` at the newest index that a peer has hashed too.
+    """Return the verdict of `node` at the newest index where a majority agrees or a peer differs.
 
     If no majority agrees there, an earlier index can decide, because a peer may lag behind. An
-    earlier agreement of all nodes does not decide a later difference, however.
+    earlier agreement of all nodes does not decide a later difference, however. Without a majority,
+    a difference lasts until the same peer agrees at a later index.
 
     `copies` are the nodes with an unconfirmed snapshot from a leader. They would side with that
     leader even if its state is wrong, so they outvote no voter.
     """
     undecided = StateVerdict()
+    agreeing: set[int] = set()
     for index, own in sorted(hashes[node].items(), reverse=True):
         groups: dict[bytes, set[int]] = {}
         for member, by_index in hashes.items():
@@ -59,6 +61,7 @@ def find_verdict(
             if is_confirmed or (not differing and has_majority(voter_sets, group)):
                 decided = StateVerdict(index, differing, frozenset(group), is_confirmed)
                 return decided if undecided.differing <= differing else undecided
-        if not undecided.at_index and (differing or len(groups[own]) > 1):
-            undecided = StateVerdict(index, differing)
+        if not undecided.differing and differing - agreeing:
+            undecided = StateVerdict(index, differing - agreeing)
+        agreeing |= groups[own]
     return undecided

@@ -66,3 +66,9 @@ def test_newest_entry_with_a_majority_decides():
 
 def test_agreement_before_a_member_failed_does_not_hide_a_dispute():
     assert conclude({1: {7: b"a", 8: b"b"}, 2: {7: b"a", 8: b"c"}, 3: {7: b"a"}}) == "disputed"
+
+
+@pytest.mark.parametrize(("newer", "expected"), [({}, "disputed"), ({8: b"c"}, "fine")])
+def test_dispute_lasts_until_the_differing_peer_agrees(newer, expected):
+    hashes = {1: {7: b"a", 8: b"c"}, 2: {7: b"a", 8: b"c"}, 3: {7: b"b", **newer}}
+    assert conclude(hashes, [range(1, 8)]) == expected

@@ -102,10 +102,8 @@ def _keep_scrubbing(process: Process) -> None:
 
 def _check_dispute(sim: Simulation, process: Process, other: int, is_in_summary: bool) -> None:
     if not is_in_summary:
-        # A comparison in progress may have its digest from before the alteration.
-        comparison = process.node.comparison
-        sim.wait(_TIMEOUT_MS, lambda: not comparison.is_running, lambda: "I58: a scrub never ends")
-        _keep_scrubbing(process)
+        # Replace a comparison in progress, which may have its digest from before the alteration.
+        process.call_soon(process.node.comparison.start)
     sim.wait(
         _TIMEOUT_MS,
         lambda: process.node_id in sim.running[other].node.comparison.disputed,
