@@ -9,10 +9,12 @@ new examples.
 from __future__ import annotations
 
 import gc
+import importlib.metadata
 import os
 import shutil
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -45,6 +47,8 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
     filter(None, (str(Path(__file__).parent.parent), os.environ.get("PYTHONPATH")))
 )
 
+# pytest looks up Twisted's version for each test, which takes longer than most tests.
+importlib.metadata.version = cache(importlib.metadata.version)
 
 settings.register_profile("same", derandomize=True, deadline=None, max_examples=60)
 settings.register_profile("search", deadline=None, max_examples=3_000)
@@ -84,9 +88,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slow)
 
 
+def pytest_collection() -> None:
+    """Suspend garbage collection while modules are loaded."""
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """Exclude the loaded modules and tests from garbage collection, which they slow down."""
     gc.freeze()
+    gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)

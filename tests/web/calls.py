@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -14,6 +15,7 @@ from raftd.server.context import ServerContext
 from raftd.web.auth.cookies import BrowserSessions
 from raftd.web.auth.csrf import is_cross_site
 from raftd.web.http import problems
+from raftd.web.http.openapi import specification
 from raftd.web.http.routing import Router
 from raftd.web.http.site import respond
 from raftd.web.v1.router import v1
@@ -21,13 +23,24 @@ from raftd.web.v1.tube_listing import TubeTable
 
 JSON = {"Content-Type": "application/json"}
 
+_specifications: dict[tuple[str, ...], bytes] = {}
+
+
+def _cached_specification(routes) -> bytes:
+    """Generate the specification once, because that takes longer than most tests of a route."""
+    names = tuple(route.name for route in routes)
+    if names not in _specifications:
+        _specifications[names] = specification(routes)
+    return _specifications[names]
+
 
 def router_of(
     node: Node, clock: Any, context: ServerContext, sessions: BrowserSessions | None = None
 ) -> Router:
     """Return a router with all routes of `/v1` for this node."""
     own = sessions if sessions is not None else BrowserSessions(clock, "sim", node.config.node)
-    return v1(node, clock, context, TubeTable(clock, node.history), own, Dashboard.FULL)
+    with patch("raftd.web.v1.router.specification", _cached_specification):
+        return v1(node, clock, context, TubeTable(clock, node.history), own, Dashboard.FULL)
 
 
 def begin(call: FakeCall, handler: Any) -> None:
