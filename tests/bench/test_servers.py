@@ -217,6 +217,7 @@ def test_raftd_with_tls(tmp_path):
         assert server.name == "raftd with TLS, 3 nodes"
 
 
+@pytest.mark.load
 def test_production_has_a_user_a_policy_and_workers(tmp_path):
     with COMPARISON_SERVERS["raftd-production"](tmp_path) as server, ExitStack() as stack:
         server.prepare("bench-a")

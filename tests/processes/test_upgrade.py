@@ -119,6 +119,7 @@ def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path, tmp_path
                     writer.set_policy("mail", {"expires_s": 60})
 
 
+@pytest.mark.load
 def test_cluster_of_the_first_release_is_upgraded_by_a_full_restart(tmp_path, tmp_path_factory):
     source = extract_source(1, tmp_path_factory.mktemp("first"))
     with MixedCluster(tmp_path, source) as cluster:

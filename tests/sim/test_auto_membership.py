@@ -13,6 +13,7 @@ def test_recovery_is_checked_after_a_pending_closure_of_a_gateway():
     assert run_seed(81261374, has_slots=True).violation == ""
 
 
+@pytest.mark.load
 def test_seeds_have_no_violations():
     outcomes = [run_seed(seed, has_slots=True) for seed in (3, 6, 16)]
     assert [outcome.violation for outcome in outcomes] == ["", "", ""]

@@ -66,6 +66,7 @@ def test_an_altered_state_is_disputed_while_scrubs_overlap(seed):
     assert run._simulation.counts["(altered state disputed)"] == 1
 
 
+@pytest.mark.load
 def test_a_seed_upgrades_a_cluster_from_the_previous_level():
     options = draw(264)
     assert options.level == FEATURE_LEVEL - 1
@@ -74,6 +75,7 @@ def test_a_seed_upgrades_a_cluster_from_the_previous_level():
     assert run._simulation.checks.model.level == FEATURE_LEVEL
 
 
+@pytest.mark.load
 @pytest.mark.parametrize(
     "name",
     [
@@ -278,6 +280,7 @@ def test_conflicting_options_are_rejected(options, reason):
     assert (done.exit_code, reason in done.stderr) == (2, True)
 
 
+@pytest.mark.load
 def test_minimised_plan_contains_only_necessary_events():
     options = draw(1)
     with mutants.applied("token not checked"):

@@ -62,6 +62,7 @@ def test_check_of_crash_states_detects_mutants(name, scenario):
         check_all(crash_points(scenario), Random(1))
 
 
+@pytest.mark.load
 def test_crash_during_recovery_recovers():
     """A second power failure interrupts the recovery."""
     random = Random(1)

@@ -331,6 +331,7 @@ def test_backup_of_a_directory_can_be_restored(stopped_node, tmp_path):
     assert "ready in 'emails'" in list_events("job", "3", "--data", str(tmp_path / "new"))[0]
 
 
+@pytest.mark.load
 def test_backup_with_keep_leaves_the_newest_backup_after_a_failure(tmp_path):
     backups = tmp_path / "backups"
     with ProcessCluster(tmp_path, 1) as cluster:

@@ -6,11 +6,14 @@ import shutil
 import socket
 from contextlib import ExitStack
 
+import pytest
+
 from raftd.testing.local_cluster import wait_for
 from tests import forks
 from tests.processes.daemon.harness import configure, probe, serve
 
 
+@pytest.mark.load
 def test_empty_nodes_wait_for_cluster_and_replace_lost_members(tmp_path):
     nodes = configure(tmp_path, 3, auto_membership={})
     data, processes = tmp_path / "data", {}
@@ -105,6 +108,7 @@ def test_node_exits_if_it_cannot_start_with_its_new_id(tmp_path):
     assert f"raftd: cannot listen on 127.0.0.1:{port}" in (tmp_path / "auto.log").read_text()
 
 
+@pytest.mark.load
 def test_copied_and_misplaced_volumes_lose_no_job(tmp_path):
     nodes = configure(tmp_path, 3, auto_membership={})
     processes = {}

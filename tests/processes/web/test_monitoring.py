@@ -106,6 +106,7 @@ def test_every_alert_is_documented():
     assert set(alerts) == set(re.findall(r"(?m)^\| `(Raftd\w+)`", page))
 
 
+@pytest.mark.load
 @needs_prometheus
 def test_prometheus_scrapes_nodes_and_evaluates_alerts(tmp_path):
     with ProcessCluster(tmp_path, 3) as cluster:
