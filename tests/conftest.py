@@ -88,15 +88,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slow)
 
 
-def pytest_collection() -> None:
-    """Suspend garbage collection while modules are loaded."""
-    gc.disable()
+def pytest_collection(session: pytest.Session) -> None:
+    """Collect garbage less often, except in load tests, which measure pauses."""
+    if "not load" in session.config.option.markexpr:
+        gc.set_threshold(50_000)
 
 
 def pytest_collection_finish() -> None:
     """Exclude the loaded modules and tests from garbage collection, which they slow down."""
     gc.freeze()
-    gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)
