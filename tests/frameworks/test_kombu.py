@@ -18,6 +18,7 @@ import pytest
 kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
 
 from raftd.client import Client, Refused, TubeFull, Unreachable  # noqa: E402
+from raftd.client.brokers import support  # noqa: E402
 from raftd.client.brokers.batches import call_all  # noqa: E402
 from raftd.client.brokers.follow_ups import publish  # noqa: E402
 from raftd.client.brokers.pipeline import Pipeline, close_pipeline, open_pipeline  # noqa: E402
@@ -27,6 +28,12 @@ from raftd.kombu.transport import _find_url  # noqa: E402
 from raftd.limits import MAX_CREDIT  # noqa: E402
 from raftd.testing.local_cluster import free_ports, wait_for  # noqa: E402
 from tests.client.harness import reject_operations  # noqa: E402
+
+
+@pytest.fixture(autouse=True)
+def share_one_session():
+    """Ignore the connections that earlier tests left open, because only eight share a session."""
+    support._users.clear()
 
 
 @pytest.fixture
@@ -432,6 +439,8 @@ def test_deleted_queue_receives_nothing_from_a_process_that_declared_it(
         assert bodies(receive(other, queue)) == ["before"]
     producer.publish("after")
     assert raftd.peek_next("deleted") is None
+    declared = {tube.tube for tube in raftd.tubes(only_declared=True)}
+    assert {tube for tube in declared if tube.split(";")[-1] == "deleted"} == set()
 
 
 def test_queues_of_a_failed_process_are_removed(node_url, raftd):
