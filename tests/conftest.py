@@ -8,6 +8,7 @@ new examples.
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import importlib.metadata
 import os
@@ -92,6 +93,16 @@ def pytest_collection(session: pytest.Session) -> None:
     """Collect garbage less often, except in load tests, which measure pauses."""
     if "not load" in session.config.option.markexpr:
         gc.set_threshold(50_000)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """Let one worker import a module at a time, so that the others reuse its compiled code."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_finish() -> None:
