@@ -19,3 +19,8 @@ MODULES = {get_module_name(path): path for path in sorted((ROOT / "raftd").rglob
 @cache
 def parse(path: Path) -> ast.Module:
     return ast.parse(path.read_text())
+
+
+@cache
+def list_nodes(path: Path) -> list[ast.AST]:
+    return list(ast.walk(parse(path)))

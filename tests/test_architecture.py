@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.modules import MODULES, parse
+from tests.modules import MODULES, list_nodes, parse
 from tests.paths import ROOT
 
 #: The parts of raftd that every package can import.
@@ -81,7 +81,7 @@ IMPURE_MODULES = {
 @cache
 def find_imports(path: Path) -> set[str]:
     found = set()
-    for node in ast.walk(parse(path)):
+    for node in list_nodes(path):
         if isinstance(node, ast.Import):
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
@@ -125,8 +125,12 @@ def test_commands_do_not_encrypt_backups_or_write_stored_formats():
                 assert not is_in(imported, "cryptography"), f"{module} imports {imported}"
 
 
-@pytest.mark.parametrize("module", MODULES)
-def test_modules_import_only_allowed_packages(module):
+def test_modules_import_only_allowed_packages():
+    for module in MODULES:
+        check_imports(module)
+
+
+def check_imports(module):
     if module == "raftd":
         assert not find_imports(MODULES[module])
         return
@@ -149,7 +153,7 @@ def test_modules_import_only_allowed_packages(module):
             "raftd.pki.certificate_loader",
             "raftd.client.drivers.twisted",
         ), f"{module} imports a reactor"
-        assert imported.split(".")[0] != "pickle"
+        assert imported.split(".")[0] != "pickle", f"{module} imports pickle"
 
 
 @pytest.mark.parametrize(
@@ -187,7 +191,7 @@ def test_imports_have_no_cycles():
 )
 def test_simulator_does_not_use_private_attributes_of_other_objects(module):
     """Mutants can, because they break internals on purpose."""
-    for node in ast.walk(parse(MODULES[module])):
+    for node in list_nodes(MODULES[module]):
         if (
             isinstance(node, ast.Attribute)
             and node.attr.startswith("_")
@@ -197,9 +201,8 @@ def test_simulator_does_not_use_private_attributes_of_other_objects(module):
             assert owner in ("self", "cls", "Model", "copy"), f"{module} uses {ast.unparse(node)}"
 
 
-@pytest.mark.parametrize("module", MODULES)
-def test_all_modules_have_a_docstring(module):
-    assert ast.get_docstring(parse(MODULES[module]))
+def test_all_modules_have_a_docstring():
+    assert [module for module, path in MODULES.items() if not ast.get_docstring(parse(path))] == []
 
 
 #: Modules that compare texts: the first three translate messages of msgspec, the others compare
@@ -220,7 +223,7 @@ def find_compared_texts(path: Path) -> list[str]:
     """Return texts of two words or more that are compared, and exceptions that are compared as
     text."""
     found = []
-    for node in ast.walk(parse(path)):
+    for node in list_nodes(path):
         compared: list[ast.expr] = []
         if isinstance(node, ast.Compare):
             compared = [node.left, *node.comparators]
@@ -246,10 +249,10 @@ def find_compared_texts(path: Path) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("module", MODULES)
-def test_code_does_not_compare_messages(module):
+def test_code_does_not_compare_messages():
     """Messages are for people and can change; code compares enums."""
-    assert module in MAY_COMPARE_TEXTS or not find_compared_texts(MODULES[module])
+    for module, path in MODULES.items():
+        assert module in MAY_COMPARE_TEXTS or not find_compared_texts(path), module
 
 
 RULES_PAGE = (ROOT / "docs/reference/rules.md").read_text()
