@@ -48,6 +48,7 @@ with failover._start_proxied_server(Path(sys.argv[1])):
 
 
 @pytest.mark.slow
+@pytest.mark.load
 def test_proxy_is_closed_in_the_reactor_thread(tmp_path):
     """In another thread, a connection could close while it was being aborted."""
     done = subprocess.run(

@@ -17,8 +17,10 @@ from tests.released.record_program import VARIANTS, find_recorded, run_program
 from tests.released.structs import is_compatible
 from tests.released.versions import RELEASED, extract_source
 
-#: The released levels that have Python clients. Only the oldest is tested by default, to save time.
-CLIENT_LEVELS = [6, *(pytest.param(level, marks=pytest.mark.load) for level in (7, 8, 9))]
+pytestmark = pytest.mark.load
+
+#: The released levels that have Python clients.
+CLIENT_LEVELS = [6, 7, 8, 9]
 #: The version number of each released level.
 VERSIONS = {1: "0.1.0", 6: "0.1.0", 7: "0.2.0", 8: "0.3.0", 9: "0.4.0"}
 
@@ -50,7 +52,6 @@ class SourceCluster(ProcessCluster):
         return result.stdout
 
 
-@pytest.mark.load
 @pytest.mark.parametrize("level", RELEASED)
 def test_current_commands_work_with_a_released_node(tmp_path, tmp_path_factory, level):
     source = extract_source(level, tmp_path_factory.mktemp("released"))
@@ -68,7 +69,6 @@ def test_current_commands_work_with_a_released_node(tmp_path, tmp_path_factory, 
         assert "refused" not in cluster.log(1)
 
 
-@pytest.mark.load
 @pytest.mark.parametrize("level", CLIENT_LEVELS)
 def test_released_commands_work_with_a_current_node(tmp_path, tmp_path_factory, monkeypatch, level):
     source = extract_source(level, tmp_path_factory.mktemp("released"))

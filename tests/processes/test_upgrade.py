@@ -103,6 +103,7 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, tmp_path_factory, 
     assert producer.longest_s < MAX_PAUSE_S
 
 
+@pytest.mark.load
 def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path, tmp_path_factory):
     def connect(node):
         return Client("raftd://{}:{}".format(*cluster.address(node, "client")))

@@ -21,7 +21,7 @@ from tests.released.replica import Replica
 from tests.released.structs import is_compatible
 from tests.released.versions import RELEASED, extract_source
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.load
 
 START = int(os.environ.get("REPLAY_START", "0"))
 SEEDS = range(START, START + int(os.environ.get("REPLAY_HISTORIES", "4")))

@@ -22,6 +22,7 @@ PLANS = sorted((Path(__file__).parent / "plans").glob("*.json"))
 WORLDS = 40
 
 
+@pytest.mark.load
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
 def test_plan(path):
     """The plan shows the bug in at least one of several worlds with different delays.

@@ -248,7 +248,8 @@ def test_outdated_mutant_does_not_count_as_detected(error, monkeypatch):
     assert "does not match the current code" in console.file.getvalue()
 
 
-@pytest.mark.parametrize("seed", [pytest.param("3", marks=pytest.mark.load), "23"])
+@pytest.mark.load
+@pytest.mark.parametrize("seed", ["3", "23"])
 def test_replay_is_independent_of_hash_seed(seed):
     def replay(hash_seed: str) -> str:
         done = subprocess.run(
