@@ -110,6 +110,14 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def freeze_cached_objects(pytestconfig: pytest.Config) -> None:
+    """Exclude what earlier modules have cached, such as syntax trees, from garbage collection."""
+    if "not load" in pytestconfig.option.markexpr:
+        gc.collect()
+        gc.freeze()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fork nodes and make password hashes cheap, except in load tests."""
