@@ -209,6 +209,7 @@ def test_metrics_requests_ignore_proxy_variables(tmp_path, monkeypatch):
         assert server.counts().loop_iterations
 
 
+@pytest.mark.load
 def test_raftd_with_tls(tmp_path):
     with COMPARISON_SERVERS["raftd-tls"](tmp_path) as server:
         assert server.tls is not None

@@ -235,12 +235,10 @@ def back_up_and_restore(disk: Disk, tmp_path: Path, drops_damaged_jobs: bool) ->
     return start_from(tmp_path / "new")
 
 
+@pytest.mark.load
 @pytest.mark.parametrize("event", ["restart", "join", "lost node"])
 @pytest.mark.parametrize("role", ["leader", "follower", "single node"])
-@pytest.mark.parametrize(
-    "damage",
-    ["flipped bit", *(pytest.param(name, marks=pytest.mark.load) for name in ("cut", "missing"))],
-)
+@pytest.mark.parametrize("damage", ["flipped bit", "cut", "missing"])
 @pytest.mark.parametrize("file", FILES)
 def test_damage_loses_no_job_that_has_an_intact_copy(file, damage, role, event, tmp_path):
     cluster, jobs = prepare(file, role, event)

@@ -7,6 +7,7 @@ import pytest
 from raftd.lab.sim_runner import find_detecting_seed
 
 
+@pytest.mark.load
 @pytest.mark.parametrize(
     ("name", "invariant"),
     [
