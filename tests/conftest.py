@@ -82,6 +82,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     root = Path(__file__).parent
     for item in items:
         path = item.path.relative_to(root)
+        if path.parts[0] == "processes":
+            item.add_marker(pytest.mark.processes)
         is_random = path.parts[0] in _RANDOM or str(path) in _RANDOM
         if is_random:
             item.add_marker(pytest.mark.random)
