@@ -17,6 +17,7 @@ import pytest
 
 kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
 
+# These imports follow `importorskip`, because `raftd.kombu` requires kombu.
 from raftd.client import Client, Refused, TubeFull, Unreachable  # noqa: E402
 from raftd.client.brokers import support  # noqa: E402
 from raftd.client.brokers.batches import call_all  # noqa: E402
