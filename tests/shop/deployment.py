@@ -156,6 +156,8 @@ class Shop(ExitStack):
         #: The client of the operator.
         self.queue = self.enter_context(Client(cluster.url(), timeout=30))
         self.queue.set_policies(POLICIES)
+        # Only an existing tube can be paused, and the HTTP worker watches none between requests.
+        self.queue.declare("webhooks")
         cluster.run_command("schedule", "add", "report", "reports", "report", "--every", 1)
 
     def start(self, *names):
