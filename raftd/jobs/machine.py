@@ -320,10 +320,7 @@ def fire(queue: Queue, timer: Timer) -> None:
     elif kind is Kind.TIME_LIMIT:
         failures.time_limit_expired(queue, queue.jobs[cast(int, id)])
     elif kind is Kind.PAUSE:
-        tube = queue.tubes[cast(str, id)]
-        queue.timers.remove(timer)
-        tube.pause_ms = tube.pause_until_ms = 0
-        reservations.dispatch(queue, tube)
+        tube_operations.resume(queue, queue.tubes[cast(str, id)])
     elif kind is Kind.CLIENT_WAIT:
         _, number, request_id = cast(tuple[int, int, int], id)
         subscriptions.reserve_timed_out(queue, number, request_id)

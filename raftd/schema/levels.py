@@ -126,6 +126,9 @@ FAILURES_LEVEL = 10
 #: rejected for lack of space.
 BUDGETS_LEVEL = 10
 
+#: From this level on, a pause keeps an empty tube from being removed.
+PAUSES_LEVEL = 10
+
 
 class Since(NamedTuple):
     """The feature level that introduced a field. The field's default must disable the feature.

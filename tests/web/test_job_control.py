@@ -290,6 +290,17 @@ def test_pause_without_an_end_lasts_until_the_tube_is_resumed(listener):
     assert len(listener.reserve()) == 1
 
 
+def test_pause_outlasts_the_last_job_of_its_tube(listener):
+    listener.request("POST", PUT, {"body": "x"})
+    listener.request("POST", "/v1/tubes/t/pause")
+    listener.request("DELETE", "/v1/jobs/1")
+    status, tube = listener.request("GET", "/v1/tubes/t")
+    assert (status, tube["is_pause_endless"]) == (200, True)
+    status, tube = listener.request("POST", "/v1/tubes/t/resume")
+    assert (status, tube["pause_left_s"]) == (200, 0)
+    assert listener.request("GET", "/v1/tubes/t")[0] == 404
+
+
 def test_a_delay_of_0_applies_to_repeated_failures(listener):
     listener.request("POST", PUT, {"body": "x"})
     for _ in range(3):

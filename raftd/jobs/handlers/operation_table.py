@@ -108,7 +108,6 @@ def _delete(queue: Queue, session: AnySession, delete: o.Delete) -> r.Reply | No
 #: Translations from connection commands to operations.
 TRANSLATIONS: dict[type, Callable[[ConnectionSession, Any], o.Operation]] = {
     c.Kick: lambda session, kick: o.Kick(session.used.name, kick.count),
-    c.PauseTube: lambda session, pause: o.Pause(pause.tube, pause.pause_ms),
     c.Declare: lambda session, declare: o.Declare(declare.tube),
     c.Undeclare: lambda session, undeclare: o.Undeclare(undeclare.tube),
     c.SetPolicies: lambda session, command: o.SetPolicies(command.changes),
@@ -157,6 +156,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     c.Bury: (lambda q, s, x: jobs.bury(q, s, x.id, x.token, x.pri), require_user),
     c.Touch: (lambda q, s, x: jobs.touch(q, s, x.id, x.token), require_user),
     c.KickJob: (lambda q, s, x: jobs.kick_job(q, s, x.id), require_user),
+    c.PauseTube: (tubes.pause, require(Right.MANAGE)),
     c.Use: (connections.use, require_use),
     c.Watch: (connections.watch, require(Right.WORK)),
     c.Ignore: (connections.ignore, require_user),

@@ -12,26 +12,48 @@ from raftd.jobs.policies import policy_changes, removal, tube_expiry
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.limits import MAX_SESSION_TUBES
+from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.schema.levels import PAUSES_LEVEL
 from raftd.schema.policy import PolicyChange
 
 
-def pause(queue: Queue, session: AnySession, pause: o.Pause) -> r.Paused | r.NotFound:
+def pause(queue: Queue, session: AnySession, pause: o.Pause | c.PauseTube) -> r.Paused | r.NotFound:
+    """Begin, replace or end the pause of a tube.
+
+    A pause keeps its tube, so that it outlasts a restart of the workers. `pause-tube` does not, as
+    in beanstalkd. Without room for further tubes, a pause still applies while the tube exists.
+    """
     tube = queue.tubes.get(pause.tube)
     if tube is None:
         return r.NotFound()
     audit.record(queue, session, "pause", tube.name)
     tube.cmd_pause_tube += 1
+    if not pause.pause_ms:
+        resume(queue, tube)
+        return r.Paused()
+    _set_pause(queue, tube, pause.pause_ms)
+    if type(pause) is o.Pause and queue.level >= PAUSES_LEVEL and queue.has_memory_for_tubes(1):
+        tube.is_kept_by_pause = True
+    return r.Paused()
+
+
+def resume(queue: Queue, tube: Tube) -> None:
+    _set_pause(queue, tube, 0)
+    reservations.dispatch(queue, tube)
+    if tube.is_kept_by_pause:
+        tube.is_kept_by_pause = False
+        queue.drop_if_unused(tube)
+
+
+def _set_pause(queue: Queue, tube: Tube, pause_ms: int) -> None:
     if tube.pause_until_ms:
         queue.timers.remove((tube.pause_until_ms, Kind.PAUSE, tube.name))
-    tube.pause_ms = pause.pause_ms
-    tube.pause_until_ms = queue.now_ms + pause.pause_ms if pause.pause_ms else 0
-    if pause.pause_ms:
+    tube.pause_ms = pause_ms
+    tube.pause_until_ms = queue.now_ms + pause_ms if pause_ms else 0
+    if pause_ms:
         queue.timers.add((tube.pause_until_ms, Kind.PAUSE, tube.name))
-    else:
-        reservations.dispatch(queue, tube)
-    return r.Paused()
 
 
 def declare(
@@ -81,7 +103,7 @@ def _remove_declaration(queue: Queue, tube: Tube) -> None:
     owner = queue.declarations.pop(tube.name, "")
     if owner:
         queue.access.declared_counts[owner] -= 1
-    tube.is_declared = False
+    tube.is_declared = tube.is_kept_by_pause = False
     tube_expiry.reset(queue, tube, is_temporary=False)
     queue.drop_if_unused(tube)
 

@@ -34,7 +34,7 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 75 are used; the next is 76. `dump` yields a piece after the pieces it refers to, and
+    Tags up to 76 are used; the next is 77. `dump` yields a piece after the pieces it refers to, and
     `EndPiece` last.
     """
 
@@ -356,6 +356,14 @@ class LeasesPiece(Piece, frozen=True, tag=37):
     rows: list[tuple[str, Lease]]
 
 
+class KeptTubesPiece(Piece, frozen=True, tag=76):
+    """Tubes that their pause keeps from being removed."""
+
+    since = 10
+
+    names: list[str]
+
+
 class OwnersPiece(Piece, frozen=True, tag=31):
     """Tubes declared by users: (tube, user). Since feature level 5."""
 
@@ -660,6 +668,7 @@ AnyPiece = (
     | HoldersPiece
     | RecordsPiece
     | LeasesPiece
+    | KeptTubesPiece
     | OwnersPiece
     | DirectoriesPiece
     | TopicsPiece

@@ -164,6 +164,9 @@ class Loader:
                     machine.tubes[name].lease = lease
                     if lease.timer_ms:
                         machine.timers.add((lease.timer_ms, Kind.UNUSED, name))
+            case p.KeptTubesPiece():
+                for name in piece.names:
+                    machine.tubes[name].is_kept_by_pause = True
             case p.KeysPiece():
                 for key, used in piece.rows:
                     machine.keys.add(key, used)

@@ -10,6 +10,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.workflows.groups import find_next
 from raftd.limits import (
     ENDLESS_PAUSE_MS,
@@ -180,7 +181,9 @@ class TubeApi(QueueApi):
         reply = await self._perform(request, operations.Pause(name, pause_ms))
         if not isinstance(reply, r.Paused):
             raise Rejected("no-such-tube")
-        return self._view(self._node.machine, name)
+        machine = self._node.machine
+        # An unused tube is removed when its pause ends.
+        return self._table.view(machine, machine.tubes.get(name) or Tube(name), machine.now_ms)
 
     @route(
         "POST",

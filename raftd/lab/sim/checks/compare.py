@@ -89,6 +89,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "buried": [id for _, id in tube.buried],
             "waiting": [waiter.id for waiter in tube.waiters],
             "paused until": tube.pause_until_ms or None,
+            "kept by pause": tube.is_kept_by_pause,
             "bytes": tube.bytes,
             "policy": [tube.version, tube.bucket_full_us, tube.limited_until_ms or None, tube.base]
             if tube.policy is not None
@@ -456,6 +457,7 @@ def _describe_tube(model: Model, name: str) -> Description:
         ],
         "waiting": [model.waiter_id(waiter) for waiter in model.waiters(name)],
         "paused until": model.pauses.get(name),
+        "kept by pause": name in model.kept_by_pause,
         "bytes": sum(len(job["body"]) for job in model.jobs.values() if job["tube"] == name),
         "policy": [model.policies[name][field] for field in ("version", "next", "limited", "base")]
         if name in model.policies

@@ -124,6 +124,7 @@ class Model:
         self.gateways: dict[int, list[Any]] = {}
         self.pauses: dict[str, int] = {}
         self.pause_lengths: dict[str, int] = {}
+        self.kept_by_pause: set[str] = set()
         #: Number of times each existing tube has been paused.
         self.pause_counts: dict[str, int] = {}
         #: Number of jobs ever put into each existing tube.
@@ -204,7 +205,7 @@ class Model:
     # -- queries ------------------------------------------------------------------------------
 
     def tubes(self) -> set[str]:
-        names = {"default", *self.topics, *self.policies, *self.groups} | {
+        names = {"default", *self.topics, *self.policies, *self.groups, *self.kept_by_pause} | {
             job["tube"] for job in self.jobs.values()
         }
         for session in [*self.sessions.values(), *self.closing]:
@@ -529,6 +530,7 @@ class Model:
             self._make_ready(self.jobs[subject])
         elif kind == _PAUSE_END:
             del self.pauses[subject]
+            self.kept_by_pause.discard(subject)
             self.dispatch(subject)
         elif kind == _TTR_END:
             self.jobs[subject]["timeouts"] += 1
@@ -863,6 +865,7 @@ class Model:
             return [NOT_EMPTY, jobs]
         self.topics.remove(tube)
         self.temporary.discard(tube)
+        self.kept_by_pause.discard(tube)
         leases.reset(self, tube)
         return [DELETED]
 
@@ -1173,6 +1176,7 @@ class Model:
         if pause_ms:
             self.pauses[tube] = self.now_ms + pause_ms
         else:
+            self.kept_by_pause.discard(tube)
             self.dispatch(tube)
         return [PAUSED]
 

@@ -53,6 +53,8 @@ _MAX_BYTES = 1 << 20
 _ATTEMPTS_LEVEL = _BACKOFF_LEVEL = 7
 #: Feature level from which a stored reply is repeated even if the user has lost the right.
 _REPEAT_LEVEL = 8
+#: Feature level from which a pause keeps its tube.
+_PAUSES_LEVEL = 10
 _DEFAULT_BACKOFF = {"backoff": [100], "factor": 2_000, "longest": 10_000}
 
 Model = Any  # avoids a circular import
@@ -687,6 +689,13 @@ def _keep_failure(model: Model, job: Job, error: str, traceback: str = "") -> No
     failures.keep_error(model, job, error)
 
 
+def _pause(model: Model, session: Session, id: int, tube: str, pause_ms: int) -> Any:
+    can_keep = model.level >= _PAUSES_LEVEL and not model.exceeds_max_tubes(1)
+    if pause_ms and can_keep and tube in model.tubes():
+        model.kept_by_pause.add(tube)
+    return model.run_line_command(13, session["key"], tube, pause_ms)
+
+
 def _declare(model: Model, session: Session, id: int, tube: str, temporary: bool = False) -> Any:
     if model.exceeds_max_tubes(tube not in model.topics):
         return [policies.OUT_OF_MEMORY]
@@ -742,9 +751,7 @@ _OPERATIONS: dict[int, Any] = {
     CANCEL: _cancel,
     **{tag: _for_each_job(tag, change) for tag, change in _JOB_OPERATIONS.items()},
     KICK: lambda model, session, id, *operation: model.kick(*operation),
-    PAUSE: lambda model, session, id, tube, pause_ms: model.run_line_command(
-        13, session["key"], tube, pause_ms
-    ),
+    PAUSE: _pause,
     DECLARE: _declare,
     **{
         tag: _make_schedule_operation(tag)

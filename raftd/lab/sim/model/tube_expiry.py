@@ -64,6 +64,7 @@ def timed_out(model: Model, tube: str) -> None:
             return
     model.topics = [name for name in model.topics if name != tube]
     model.temporary.discard(tube)
+    model.kept_by_pause.discard(tube)
     model.last_version += model.policies.pop(tube, None) is not None
     groups.policy_changed(model, tube)  # a dead letter can still hold a group
     del model.leases[tube]

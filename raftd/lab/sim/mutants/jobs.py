@@ -276,6 +276,21 @@ def _no_entry_proposed_for_remaining_work(original: Any) -> Any:
     return next_due_ms
 
 
+@mutant(
+    "pause removed with its empty tube",
+    Queue,
+    "drop_if_unused",
+    focus=Focus(SESSION_WORK | {"session pause": 60}, {"tubes": 3}),
+)
+def _pause_removed_with_its_empty_tube(original: Any) -> Any:
+    def drop_if_unused(self: Queue, tube: Tube) -> None:
+        is_kept, tube.is_kept_by_pause = tube.is_kept_by_pause, False
+        original(self, tube)
+        tube.is_kept_by_pause = is_kept
+
+    return drop_if_unused
+
+
 @mutant("waiting sessions overtaken between two entries", Queue, "is_limited", seed=182)
 def _waiting_sessions_overtaken_between_two_entries(original: Any) -> Any:
     return lambda self, tube: tube.pause_until_ms != 0
