@@ -132,6 +132,8 @@ class Queue:
         #: Declared tubes in order of declaration, and the users that declared them
         #: (`Access.identity`, "" without authentication).
         self.declarations: dict[str, str] = {}
+        #: The tubes that are not removed before their pause ends.
+        self.kept_by_pause: set[str] = set()
         self.space = Space()
         #: Derived from the state after each entry, since feature level 9
         #: (`capacity/kept_data_eviction.py`).
@@ -303,6 +305,8 @@ class Queue:
 
     def drop_if_unused(self, tube: Tube) -> None:
         if tube.is_referenced or tube is self.default or tube.name not in self.tubes:
+            return
+        if tube.name in self.kept_by_pause:
             return
         assert not tube.reserved, "an empty tube has no reservations (I24)"
         del self.tubes[tube.name]

@@ -35,15 +35,15 @@ def pause(queue: Queue, session: AnySession, pause: o.Pause | c.PauseTube) -> r.
         return r.Paused()
     _set_pause(queue, tube, pause.pause_ms)
     if type(pause) is o.Pause and queue.level >= PAUSES_LEVEL and queue.has_memory_for_tubes(1):
-        tube.is_kept_by_pause = True
+        queue.kept_by_pause.add(tube.name)
     return r.Paused()
 
 
 def resume(queue: Queue, tube: Tube) -> None:
     _set_pause(queue, tube, 0)
     reservations.dispatch(queue, tube)
-    if tube.is_kept_by_pause:
-        tube.is_kept_by_pause = False
+    if tube.name in queue.kept_by_pause:
+        queue.kept_by_pause.remove(tube.name)
         queue.drop_if_unused(tube)
 
 
@@ -103,7 +103,8 @@ def _remove_declaration(queue: Queue, tube: Tube) -> None:
     owner = queue.declarations.pop(tube.name, "")
     if owner:
         queue.access.declared_counts[owner] -= 1
-    tube.is_declared = tube.is_kept_by_pause = False
+    tube.is_declared = False
+    queue.kept_by_pause.discard(tube.name)
     tube_expiry.reset(queue, tube, is_temporary=False)
     queue.drop_if_unused(tube)
 

@@ -96,7 +96,6 @@ class Tube:
     watching: int = 0
     pause_ms: int = 0
     pause_until_ms: int = 0
-    is_kept_by_pause: bool = False
     total_jobs: int = 0
     cmd_delete: int = 0
     cmd_pause_tube: int = 0
@@ -152,7 +151,7 @@ class Tube:
 
     @property
     def is_referenced(self) -> bool:
-        """Whether the tube must be kept. A declaration, policy or pause keeps an empty tube."""
+        """Whether the tube must be kept. A declaration or policy keeps even an empty tube."""
         return bool(
             self.using
             or self.watching
@@ -161,5 +160,4 @@ class Tube:
             or self.declaring
             or self.policy is not None
             or self.groups is not None
-            or self.is_kept_by_pause
         )

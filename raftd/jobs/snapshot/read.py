@@ -165,8 +165,7 @@ class Loader:
                     if lease.timer_ms:
                         machine.timers.add((lease.timer_ms, Kind.UNUSED, name))
             case p.KeptTubesPiece():
-                for name in piece.names:
-                    machine.tubes[name].is_kept_by_pause = True
+                machine.kept_by_pause.update(machine.tubes[name].name for name in piece.names)
             case p.KeysPiece():
                 for key, used in piece.rows:
                     machine.keys.add(key, used)

@@ -89,7 +89,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "buried": [id for _, id in tube.buried],
             "waiting": [waiter.id for waiter in tube.waiters],
             "paused until": tube.pause_until_ms or None,
-            "kept by pause": tube.is_kept_by_pause,
+            "kept by pause": tube.name in machine.kept_by_pause,
             "bytes": tube.bytes,
             "policy": [tube.version, tube.bucket_full_us, tube.limited_until_ms or None, tube.base]
             if tube.policy is not None

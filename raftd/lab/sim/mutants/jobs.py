@@ -284,9 +284,9 @@ def _no_entry_proposed_for_remaining_work(original: Any) -> Any:
 )
 def _pause_removed_with_its_empty_tube(original: Any) -> Any:
     def drop_if_unused(self: Queue, tube: Tube) -> None:
-        is_kept, tube.is_kept_by_pause = tube.is_kept_by_pause, False
+        kept, self.kept_by_pause = self.kept_by_pause, set()
         original(self, tube)
-        tube.is_kept_by_pause = is_kept
+        self.kept_by_pause = kept
 
     return drop_if_unused
 
