@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
+from threading import get_native_id
 from typing import Any
 
 from celery.exceptions import TimeLimitExceeded
@@ -30,16 +31,18 @@ def add_acknowledgements(base: Any) -> type:
         raftd_send: Callable[[], None] | None = None
         #: Whether the worker has cancelled the task. Celery records this only after the kill.
         raftd_is_cancelled = False
+        #: The thread of the event loop, once it has passed the task to the pool.
+        raftd_loop_thread: int | None = None
 
         def acknowledge(self) -> None:
             if not self.acknowledged:
-                self.raftd_send = partial(self.message.channel.basic_ack, self.message.delivery_tag)
+                _decide(self, partial(self.message.channel.basic_ack, self.message.delivery_tag))
             super().acknowledge()
 
         def reject(self, requeue: bool = False) -> None:
             if not self.acknowledged:
                 channel, tag = self.message.channel, self.message.delivery_tag
-                self.raftd_send = partial(channel.basic_reject, tag, requeue)
+                _decide(self, partial(channel.basic_reject, tag, requeue))
             super().reject(requeue)
 
         def cancel(self, *arguments: Any, **options: Any) -> None:
@@ -51,6 +54,7 @@ def add_acknowledgements(base: Any) -> type:
 
         def execute_using_pool(self, *arguments: Any, **options: Any) -> Any:
             """Pass the task to the pool. An error, such as from pickling, stops the worker."""
+            self.raftd_loop_thread = get_native_id()
             try:
                 return super().execute_using_pool(*arguments, **options)
             except Exception:  # a released job would stop the next worker at once
@@ -100,6 +104,17 @@ def add_acknowledgements(base: Any) -> type:
                 _send_decision(self)
 
     return Request
+
+
+def _decide(request: Any, send: Callable[[], None]) -> None:
+    """Record a decision, before Celery passes it to the event loop.
+
+    A thread of the pool sends it now. Otherwise, the loop could take the job, and still be sending
+    when that thread starts the next task.
+    """
+    request.raftd_send = send
+    if request.raftd_loop_thread not in (None, get_native_id()):
+        send()
 
 
 def _send_decision(request: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import threading
 import time
 from pathlib import Path
 from pkgutil import resolve_name
@@ -69,6 +70,28 @@ def postpone(task):
 def poll(task):
     if not task.request.retries:
         raise task.retry(countdown=0)
+
+
+def stall_acknowledgements_of_the_loop():
+    """Let the event loop take each acknowledgement that is left to it, and never send it."""
+    request, channel = map(resolve_name, ("celery.worker.request:Request", "raftd.kombu.channel"))
+    acknowledge, delete = request.acknowledge, channel.delete_reported
+
+    def acknowledge_and_yield(self):
+        acknowledge(self)
+        while self.message.channel.find_job(self.message.delivery_tag):
+            time.sleep(0.01)  # the loop runs in another thread
+
+    def delete_in_the_pool(*arguments, **options):
+        if threading.current_thread() is threading.main_thread():
+            threading.Event().wait()
+        delete(*arguments, **options)
+
+    request.acknowledge, channel.delete_reported = acknowledge_and_yield, delete_in_the_pool
+
+
+if app.conf.get("has_slow_loop"):
+    stall_acknowledgements_of_the_loop()
 
 
 @signals.worker_ready.connect

@@ -97,6 +97,17 @@ def test_crash_does_not_count_against_a_task_that_has_finished(worker, pool):
 
 
 @short_sessions
+def test_thread_does_not_leave_its_acknowledgement_to_the_event_loop(worker):
+    worker.send("first", True)
+    worker.app.send_task("crash")
+    worker.send("prefetched")
+    worker.start("--pool=threads", task_acks_late=True, has_slow_loop=True)
+    worker.wait_for_text("worker.log", "received", 3)
+    (worker.directory / "first").touch()
+    assert find_failures(worker) == [1, 0]
+
+
+@short_sessions
 def test_crash_counts_against_the_running_tasks_of_gevent(worker):
     pytest.importorskip("gevent", reason="requires gevent: pip install gevent")
     worker.start("--pool=gevent", "--concurrency=2", task_acks_late=True)
