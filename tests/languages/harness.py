@@ -31,6 +31,8 @@ PAGES = ("docs/languages.md", "docs/reference/language-examples.md")
 GUIDE = "\n".join((ROOT / page).read_text() for page in PAGES)
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin"
 HOSTS = {1: "a", 2: "b", 3: "c"}
+#: The proxy has these servers for each node, and checks each of them at different times.
+_SERVERS = ("beanstalkd/node", "beanstalkd/fixed", "http/node", "http/fixed")
 _OWN_MOUNTS = ["unshare", "--map-root-user", "--mount"]
 
 
@@ -208,10 +210,9 @@ class Deployment:
 
         def uses_nodes():
             assert self._proxy.process.poll() is None, self._proxy.output
-            states = dict(re.findall(r"Server (\S+/node-\d) is (UP|DOWN)", self._proxy.output))
+            states = dict(re.findall(r"Server (\S+) is (UP|DOWN)", self._proxy.output))
             down = {name for name, state in states.items() if state == "DOWN"}
-            unused = HOSTS.keys() - nodes
-            expected = {f"{name}/node-{node}" for name in ("beanstalkd", "http") for node in unused}
+            expected = {f"{name}-{node}" for name in _SERVERS for node in HOSTS.keys() - nodes}
             return down == expected and {self._find_proxied_node() for _ in nodes} == set(nodes)
 
         # The proxy still uses a node that has failed only one or two checks.
