@@ -5,10 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Generator, Iterable, Mapping
 from functools import partial
-from heapq import nlargest
-from itertools import islice
+from itertools import chain, islice
 from math import nan
-from operator import attrgetter
 from typing import Any
 
 from prometheus_client import (
@@ -32,7 +30,7 @@ from raftd.common.histogram import Histogram
 from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.tube import Tube
-from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES
+from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES, find_largest_tubes
 from raftd.node.monitoring.series import count_stored_results
 from raftd.node.node import Node
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX, is_internal
@@ -53,9 +51,20 @@ class NodeCollector(Collector):
         self._context = context
 
     def collect(self) -> Iterable[Metric]:
-        sections = (self._consensus, self._storage, self._queue, self._tubes, self._outcomes)
-        for section in (*sections, self._clients):
-            yield from list(section())  # the queue can change while the caller pauses
+        return filter(None, self.collect_in_slices())
+
+    def collect_in_slices(self) -> Iterable[Metric | None]:
+        """Yield the metrics, and None between the slices of a scan of all tubes."""
+        node = self._node
+        yield from node.job_events.observer.outcomes.select_tubes(node.machine.now_ms)
+        largest = yield from find_largest_tubes(list(node.machine.tubes), self._count_jobs)
+        sections = (self._consensus(), self._storage(), self._queue(), self._tubes(largest))
+        for section in (*sections, self._outcomes(), self._clients()):
+            yield from list(section)  # the queue can change while the caller pauses
+
+    def _count_jobs(self, name: str) -> int | None:
+        tube = self._node.machine.tubes.get(name)
+        return None if tube is None or name.startswith(RESULT_TUBE_PREFIX) else tube.jobs
 
     def _consensus(self) -> Iterable[Metric]:
         node, raft = self._node, self._node.raft
@@ -193,13 +202,10 @@ class NodeCollector(Collector):
         oldest = next(iter(machine.jobs.values()), None)
         yield _gauge("raftd_oldest_job_age_seconds", "Age of the oldest job.", self._age_s(oldest))
 
-    def _tubes(self) -> Iterable[Metric]:
+    def _tubes(self, largest: list[str]) -> Iterable[Metric]:
         machine = self._node.machine
         yield _gauge("raftd_tubes", "Number of tubes.", len(machine.tubes))
-        work = (
-            tube for name, tube in machine.tubes.items() if not name.startswith(RESULT_TUBE_PREFIX)
-        )
-        tubes = nlargest(MAX_METRIC_TUBES, work, key=attrgetter("jobs"))
+        tubes = [machine.tubes[name] for name in largest if name in machine.tubes]
         jobs = {(tube.name, state): TUBE_VALUES[state](tube) for tube in tubes for state in _STATES}
         text = f"Jobs by tube and state, for the {MAX_METRIC_TUBES} largest tubes."
         yield _gauge("raftd_tube_jobs", text, jobs, "tube", "state")
@@ -342,8 +348,8 @@ class Metrics:
 
     def __init__(self, node: Node, context: ServerContext) -> None:
         self._node = node
+        self._collector = NodeCollector(node, context)
         self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(NodeCollector(node, context))
         ProcessCollector(registry=self._registry)
         PlatformCollector(registry=self._registry)
         GCCollector(registry=self._registry)
@@ -351,8 +357,9 @@ class Metrics:
     def render(self) -> Generator[None, None, bytes]:
         """Return the text. With many tubes, compute it incrementally."""
         parts = []
-        for family in self._registry.collect():
-            if len(self._node.machine.tubes) > _MAX_TUBES_AT_ONCE:
+        for family in chain(self._collector.collect_in_slices(), self._registry.collect()):
+            if family is None or len(self._node.machine.tubes) > _MAX_TUBES_AT_ONCE:
                 yield
-            parts.append(generate_latest(_Collected(family)))
+            if family is not None:
+                parts.append(generate_latest(_Collected(family)))
         return b"".join(parts)

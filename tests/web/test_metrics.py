@@ -9,6 +9,9 @@ import pytest
 from raftd.node.monitoring.job_counts import IDLE_TUBE_MS, MAX_METRIC_TUBES, Outcomes
 from raftd.schema import commands as c
 from raftd.schema import operations as o
+from raftd.server.context import ServerContext
+from raftd.server.runtime.slices import run_at_once
+from raftd.web.metrics import Metrics
 from tests.node.harness import Client, started
 from tests.node.monitoring.harness import Queue
 from tests.node.snapshots.harness import Asked, filled, read
@@ -60,6 +63,7 @@ def test_busiest_new_tubes_replace_only_idle_ones():
     def complete(now_ms: int, jobs: dict[str, int]) -> None:
         for name, count in jobs.items():
             outcomes.pending[name].completed += count
+        list(outcomes.select_tubes(now_ms))
         outcomes.update(now_ms)
 
     active = dict.fromkeys(map(str, range(MAX_METRIC_TUBES - 1)), 1)
@@ -69,6 +73,48 @@ def test_busiest_new_tubes_replace_only_idle_ones():
     complete(IDLE_TUBE_MS, {"quiet": 2, "busy": 9, **active})
     assert set(outcomes.tubes) == {"busy", *active}
     assert outcomes.total.completed == 2 * len(active) + 21
+
+
+def test_sample_during_a_selection_keeps_the_counts_of_the_busiest_tubes():
+    queue = Queue()
+    outcomes = queue.events.observer.outcomes
+    puts = {f"t{number}": number * 77 % 2_500 for number in range(2_500)}
+    for name, count in puts.items():
+        outcomes.pending[name].put = count
+    selection, sample = outcomes.select_tubes(0), queue.history.sample()
+    next(selection)
+    next(sample)
+    assert not outcomes.tubes
+    list(sample)
+    list(selection)
+    busiest = {name: count for name, count in puts.items() if count >= 2_500 - MAX_METRIC_TUBES}
+    assert {name: counts.put for name, counts in outcomes.tubes.items()} == busiest
+    assert outcomes.total.put == sum(puts.values())
+
+
+def test_overlapping_selections_do_not_reset_a_count():
+    outcomes = Outcomes()
+    outcomes.pending["mail"].put = 7
+    for number in range(2_500):
+        outcomes.pending[f"t{number}"].gone = 1
+    selection = outcomes.select_tubes(0)
+    next(selection)
+    list(outcomes.select_tubes(0))
+    outcomes.update(0)
+    list(selection)
+    assert {name: counts.put for name, counts in outcomes.tubes.items()} == {"mail": 7}
+
+
+def test_tubes_can_be_removed_during_a_scrape():
+    node = started()[1]
+    for number in range(2_500):
+        node.machine.tube(f"t{number}")
+    slices = Metrics(node, ServerContext()).render()
+    next(slices)
+    del node.machine.tubes["t0"], node.machine.tubes["t2499"]
+    text = run_at_once(slices)
+    assert b'raftd_tube_waiting{tube="t1"}' in text
+    assert b'tube="t0"' not in text
 
 
 def test_backup_time_is_set_after_a_complete_download():

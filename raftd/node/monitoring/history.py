@@ -163,6 +163,7 @@ class NodeHistory:
         # Samples stay consecutive while the timer is only slightly early or late.
         sample = now_ms // _SAMPLE_MS
         sample = sample if sample > self.samples + 2 else self.samples + 1
+        yield from self._observer.outcomes.select_tubes(self._machine().now_ms)
         self._unsampled = self._observer.outcomes.update(self._machine().now_ms)
         changes, values = list(self._unsampled.values()), []
         for name in RATES:

@@ -7,7 +7,7 @@ unused.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from heapq import nlargest
 from operator import attrgetter
@@ -19,6 +19,8 @@ MAX_METRIC_TUBES = 100
 #: A tube without job events for this many milliseconds can be replaced in the metrics by an active
 #: tube.
 IDLE_TUBE_MS = 600_000
+#: Number of tubes that are compared before yielding (about 1 ms).
+_COMPARED_PER_SLICE = 2_000
 
 
 @dataclass(slots=True)  # its fields are faster to update than those of a Struct
@@ -62,6 +64,25 @@ def sum_changes(changes: Iterable[TubeChanges], name: str) -> int:
     return sum(map(attrgetter(name), changes))
 
 
+def find_largest_tubes(
+    names: list[str], measure: Callable[[str], int | None]
+) -> Generator[None, None, list[str]]:
+    """Return up to `MAX_METRIC_TUBES` names, largest first. Compute them incrementally.
+
+    `measure` returns the size of a tube, or None to omit it.
+    """
+    sizes: dict[str, int] = {}
+    for start in range(0, len(names), _COMPARED_PER_SLICE):
+        if start:
+            yield
+        for name in names[start : start + _COMPARED_PER_SLICE]:
+            if (size := measure(name)) is not None:
+                sizes[name] = size
+        largest = nlargest(MAX_METRIC_TUBES, sizes, key=sizes.__getitem__)
+        sizes = {name: sizes[name] for name in largest}
+    return list(sizes)
+
+
 @dataclass(slots=True)
 class OutcomeCounts:
     put: int = 0
@@ -69,13 +90,13 @@ class OutcomeCounts:
     failed: int = 0
     updated_ms: int = 0
 
-    def plus(self, changes: list[TubeChanges], now_ms: int = 0) -> OutcomeCounts:
-        return OutcomeCounts(
-            self.put + sum_changes(changes, "put"),
-            self.completed + sum_changes(changes, "completed"),
-            self.failed + sum_changes(changes, "failed"),
-            now_ms,
-        )
+    def plus(self, changes: Iterable[TubeChanges], now_ms: int = 0) -> OutcomeCounts:
+        put, completed, failed = self.put, self.completed, self.failed
+        for new in changes:
+            put += new.put
+            completed += new.completed
+            failed += new.failed
+        return OutcomeCounts(put, completed, failed, now_ms)
 
 
 class Outcomes:
@@ -95,34 +116,39 @@ class Outcomes:
 
     def read_total(self) -> OutcomeCounts:
         """Return the total counts, including the pending changes."""
-        return self.total.plus(list(self.pending.values()))
+        return self.total.plus(self.pending.values())
 
     def read_tubes(self, now_ms: int) -> dict[str, OutcomeCounts]:
         """Return the counts by tube, including the pending changes."""
-        self._select_tubes(now_ms)
         return {
             name: counts.plus([self.pending[name]], now_ms) if name in self.pending else counts
             for name, counts in self.tubes.items()
         }
 
-    def _select_tubes(self, now_ms: int) -> None:
-        """Use any spare capacity for the busiest untracked tubes.
+    def select_tubes(self, now_ms: int) -> Iterator[None]:
+        """Use any spare capacity for the busiest untracked tubes, incrementally.
 
-        Active tubes are never replaced, because a rate needs an uninterrupted series.
+        Do this before `update` and `read_tubes`. Active tubes are never replaced, because a rate
+        needs an uninterrupted series.
         """
-        tubes, pending = self.tubes, self.pending
-        idle = [name for name in tubes if name not in pending and self._is_idle(name, now_ms)]
-        if not (room := MAX_METRIC_TUBES - len(tubes) + len(idle)):
+        if len(self.tubes) == MAX_METRIC_TUBES and not self._find_idle(now_ms):
             return
-        sizes = {
-            name: size
-            for name, new in pending.items()
-            if (size := new.put + new.taken + new.completed + new.failed) and name not in tubes
-        }
-        for name in nlargest(room, sizes, key=sizes.__getitem__):
+        busiest = yield from find_largest_tubes(list(self.pending), self._count_untracked_events)
+        tubes, idle = self.tubes, self._find_idle(now_ms)
+        new = [name for name in busiest if name not in tubes]  # selections can overlap
+        for name in new[: MAX_METRIC_TUBES - len(tubes) + len(idle)]:
             if len(tubes) == MAX_METRIC_TUBES:
                 del tubes[idle.pop()]
             tubes[name] = OutcomeCounts(updated_ms=now_ms)
 
-    def _is_idle(self, name: str, now_ms: int) -> bool:
-        return now_ms - self.tubes[name].updated_ms >= IDLE_TUBE_MS
+    def _count_untracked_events(self, name: str) -> int | None:
+        if name in self.tubes or (new := self.pending.get(name)) is None:
+            return None
+        return (new.put + new.taken + new.completed + new.failed) or None
+
+    def _find_idle(self, now_ms: int) -> list[str]:
+        return [
+            name
+            for name, counts in self.tubes.items()
+            if name not in self.pending and now_ms - counts.updated_ms >= IDLE_TUBE_MS
+        ]

@@ -118,9 +118,9 @@ def test_metrics_of_20_000_active_tubes_never_pause_the_node():
     outcomes = node.job_events.observer.outcomes
     for name in NAMES:
         outcomes.pending[node.machine.tube(name).name] = make_changes(random, 1)
-    assert len(outcomes.read_tubes(node.machine.now_ms)) == MAX_METRIC_TUBES
     metrics = Metrics(node, ServerContext())
     with collect_like_a_node():
         pause_s = measure_pause_s(metrics.render())
     print(f"pause: {pause_s}")
+    assert len(outcomes.tubes) == MAX_METRIC_TUBES
     assert pause_s < MAX_PAUSE_S
