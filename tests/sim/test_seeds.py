@@ -55,6 +55,11 @@ def test_an_altered_state_is_checked_by_a_scrub_that_starts_after_the_alteration
     assert run_seed(90262182).violation == ""
 
 
+@pytest.mark.load
+def test_the_model_does_not_count_the_eviction_of_an_expired_result():
+    assert run_seed(90271788).violation == ""
+
+
 @pytest.mark.parametrize("seed", [1, 5])
 def test_an_altered_state_is_disputed_while_scrubs_overlap(seed):
     """A comparison waits for the absent node for longer than the interval between scrubs."""

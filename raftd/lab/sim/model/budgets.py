@@ -12,6 +12,7 @@ from raftd.lab.sim.model import sizes
 from raftd.lab.sim.model.sizes import Job, Model
 
 LEVEL = 10
+KEY_WINDOW_MS = 3_600_000
 _POOLS = ("keys", "sets", "errors", "results")
 #: The positions in `model.evicted`.
 _KEY, _RESULT, _VALUE, _SET, _TRACEBACK, _ERROR = range(6)
@@ -187,16 +188,20 @@ def trim(model: Model, pools: tuple[str, ...], resource: str, budget: int) -> No
 
 
 def _evict(model: Model, item: KeptItem) -> None:
+    """Remove an item. A key or result that has expired is neither renewed nor counted."""
     kind, name = item.kind, item.name
     if kind == _KEY:
         (row,) = (row for row in model.keys if row[0] == name)
         model.keys.remove(row)
+        if model.now_ms - row[1] >= KEY_WINDOW_MS:
+            return
         tube = name.split("\n")[-1].rpartition("/")[0]
         if row[1] < model.now_ms and tube.startswith("results;") and tube in model.tubes():
             model.keys.append((name, model.now_ms, row[2], row[3]))
             return
     elif kind == _RESULT:
-        del model.finished[name]
+        if model.finished.pop(name)[3] <= model.now_ms:
+            return
     elif kind == _VALUE:
         job = model.jobs[name]
         if job["value"][3]:

@@ -31,7 +31,6 @@ LEVEL = 9
 SWEEP_LEVEL = 10
 JOB_TOO_BIG = 15
 VALUE_DELAY_MS = 100 * 365 * 86_400_000
-_KEY_WINDOW_MS = 3_600_000
 
 
 def find_parent(model: Model, job: Job) -> int:
@@ -320,4 +319,4 @@ def _remove_outdated(model: Model) -> None:
             row = model.finished[id] = (*row[:6], 0)
         if not row[6] and row[3] <= due_ms:
             del model.finished[id]
-    model.keys = [row for row in model.keys if due_ms - row[1] < _KEY_WINDOW_MS]
+    model.keys = [row for row in model.keys if due_ms - row[1] < budgets.KEY_WINDOW_MS]
