@@ -851,6 +851,25 @@ def test_a_group_continues_in_the_model_after_several_jobs_are_removed():
     assert (list(life.machine.jobs), life.machine.counts.reserved) == ([5], 1)
 
 
+@pytest.mark.parametrize("kind", ["key", "result"])
+@pytest.mark.parametrize(("age_ms", "count"), [(3_599_999, 1), (3_600_000, 0)])
+def test_an_eviction_is_counted_only_before_the_item_expires(kind, age_ms, count):
+    """An expired key or result remains until the next whole second."""
+    life = PolicyLife()
+    life.all_nodes_know_every_feature()
+    policy = Policy(retain_ms=3_600_000 if kind == "result" else 0)
+    life.request(operations.SetPolicies([PolicyChange("t", policy)]), 500)
+    jobs = [operations.NewJob(0, 0, 1_000, b"")]
+    life.request(operations.Put("t", jobs, "invoice" if kind == "key" else ""), 0)
+    life.request(operations.Reserve(["t"]), 0)
+    life.request(operations.Delete([(1, 0)], b"done"), 0)
+    life.time_passes(age_ms)
+    assert life.machine.kept.size_bytes > 0
+    life.entry(c.MemoryLimit(1_000, 1))
+    life.check_state()
+    assert (life.machine.kept.size_bytes, life.machine.kept.evicted[kind]) == (0, count)
+
+
 LIVES = settings().max_examples // 2
 PolicyLife.TestCase.settings = SmallBudgetOfPolicies.TestCase.settings = settings(
     max_examples=LIVES, stateful_step_count=50
