@@ -6,6 +6,7 @@ A driver (`client/drivers`) does the I/O:
 |---|---|
 | `wants_connection` | connects to `nodes.current`, at `nodes.choose_ip`, if this returns true |
 | `connected`, `received`, `lost` | reports connection events |
+| `machine_resumed` | reports a pause that its clock does not show |
 | `output` | sends the returned bytes, after each call |
 | `tick` | calls this no later than `next_tick()` |
 """

@@ -70,6 +70,11 @@ _RESEND_AFTER_TIMEOUT_S = 30.0
 _UPGRADE_NEEDED = "not all nodes support this operation yet; upgrade all nodes"
 _DELETES = (operations.Delete, operations.DeleteAndPut)
 _OUTCOMES = (*_DELETES, operations.Fail, operations.Bury, operations.DeadLetter)
+#: The operations on reservations and subscriptions, which end with their session anyway.
+_OF_THE_SESSION = (
+    *(*_OUTCOMES, operations.Release, operations.Touch, operations.StartJobs),
+    *(operations.ReportProgress, operations.Flow, operations.StopReserving, operations.End),
+)
 
 
 def ignore(result: object = None) -> None:
@@ -139,6 +144,11 @@ class _PendingOperation(msgspec.Struct, eq=False):
         if isinstance(self.operation, operations.Put):
             return bool(self.operation.key)
         return isinstance(self.operation, operations.Reserve | operations.Declare)
+
+    @property
+    def needs_live_session(self) -> bool:
+        """Whether a session that has ended unnoticed would make the outcome needlessly unknown."""
+        return not (self.can_repeat or isinstance(self.operation, _OF_THE_SESSION))
 
 
 class _PendingRead(msgspec.Struct):
@@ -261,6 +271,10 @@ class Requests(ABC):
             self._link.is_attached = False  # the loss is expected, so it is not logged
         self._link.lost(now_s, reason)
         self._drain_rejection = None
+
+    def machine_resumed(self) -> None:
+        """Report a pause of the whole machine, during which the driver's clock has stood still."""
+        self._link.is_in_doubt = True
 
     def output(self) -> bytes:
         """Drain the output buffer and return its contents."""
@@ -448,7 +462,7 @@ class Requests(ABC):
 
     def next_tick(self) -> float:
         """Return the time of the next `tick`."""
-        if self._has_timers or not self._link.is_open:
+        if self._has_timers or not self._link.is_attached:
             return self._last_tick_s + _TICK_S
         return self._link.next_tick()
 
@@ -627,6 +641,8 @@ class Requests(ABC):
         postponed: list[_PendingOperation] = []
         rejected: list[tuple[Done, Refused]] = []
         while self._unsent and self._link.is_attached and len(self._in_flight) < _MAX_IN_FLIGHT:
+            if self._unsent[0].needs_live_session and not self._link.check(now_s):
+                break
             pending = self._unsent.popleft()
             if pending.can_wait and len(self._waiting) >= MAX_WAITING_RESERVES:
                 postponed.append(pending)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -41,6 +42,9 @@ from raftd.wire.client import Members, MembersRequest
 Arguments = TypeVarTuple("Arguments")
 #: The class of a client's jobs. Its arguments are the client and the reservation.
 JobType = Callable[[Any, Reservation], T]
+
+#: A wall clock that gains more seconds than this on the monotonic clock suggests a suspension.
+_MIN_SUSPENSION_S = 1.0
 
 _drivers: WeakSet[Driver] = WeakSet()
 
@@ -113,6 +117,7 @@ class Driver(ABC):
         self._background_calls = 0  # number of pending calls with `wait=False`
         self._interrupted_ids: deque[int] = deque(maxlen=MAX_CREDIT)  # of recent `with` blocks
         self._abandoned: dict[Subscription, object] = {}  # see `_end_with`
+        self._wall_offset_s = time.time() - time.monotonic()
         self._pid = os.getpid()
         _drivers.add(self)
 
@@ -192,6 +197,8 @@ class Driver(ABC):
         """Prepare a call for the next `_flush`."""
         if self._abandoned:
             self._end_abandoned()
+        if call.reservation is None:
+            self._detect_suspension()
         now_s, operation, reservation = self._now_s, call.operation, call.reservation
         max_wait_s = inf if call.wait_s is None else call.wait_s
         deadline_s = now_s + self._timeout_s + max_wait_s
@@ -209,6 +216,12 @@ class Driver(ABC):
             self.core.finish(reservation, operation, now_s, inf, finished)
         else:
             self.core.finish(reservation, operation, now_s, deadline_s, done)
+
+    def _detect_suspension(self) -> None:
+        """Notice that the machine was suspended. Only the wall clock advances meanwhile."""
+        previous_s, self._wall_offset_s = self._wall_offset_s, time.time() - time.monotonic()
+        if self._wall_offset_s > previous_s + _MIN_SUSPENSION_S:
+            self.core.machine_resumed()
 
     def _submit(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Start a call without waiting for it. `done` receives the reply, and must not block."""

@@ -7,6 +7,7 @@ from abc import abstractmethod
 from math import inf
 from typing import Protocol
 
+from raftd.client.core.connection import Countdown
 from raftd.client.drivers.base import Driver
 from raftd.client.drivers.resolver import LOOKUP_POLL_S
 from raftd.common.addresses import format_address
@@ -33,6 +34,7 @@ class LoopDriver(Driver):
 
     _stream: Stream | None = None
     _connecting: Cancellable | None = None
+    _connect_timeout: Countdown
     _timer: Cancellable | None = None
     _timer_s = -inf  # time at which the timer fires; -inf until the driver starts
 
@@ -42,7 +44,7 @@ class LoopDriver(Driver):
 
     @abstractmethod
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
-        """Start a connection attempt, which ends with `_connection_made` or `_drop`."""
+        """Start a connection attempt, which ends with `_connection_made` or `_connect_failed`."""
 
     def _tick(self) -> None:
         if os.getpid() != self._pid:
@@ -51,6 +53,8 @@ class LoopDriver(Driver):
         self._end_abandoned()
         if not self.core.tick(self._now_s):
             self._drop("")
+        if self._connecting is not None and self._connect_timeout.has_expired(self._now_s):
+            self._connecting.cancel()
         if self._connecting is None and self.core.wants_connection(self._now_s):
             self._start_connecting()
         self._flush()
@@ -65,7 +69,13 @@ class LoopDriver(Driver):
         if ip is None:
             self._tick_at(self._now_s + LOOKUP_POLL_S)
         else:
+            self._connect_timeout = Countdown(self._now_s, CONNECT_TIMEOUT_S)
             self._connecting = self._connect(host, port, ip)
+
+    def _connect_failed(self, reason: str) -> None:
+        if self._connect_timeout.has_expired(self._now_s):
+            reason = "timed out"
+        self._drop(f"{format_address(*self.core.address)}: {reason}")
 
     def _flush(self) -> None:
         """Send the core's pending output, and reschedule the timer if a tick is due earlier."""

@@ -18,7 +18,7 @@ from twisted.python.failure import Failure
 from raftd.client.calls.base import Call, T
 from raftd.client.core.reservations import Subscription
 from raftd.client.drivers.base import JobType
-from raftd.client.drivers.loop import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
+from raftd.client.drivers.loop import Cancellable, LoopDriver
 from raftd.client.errors import Refused
 from raftd.client.retry import Duration, Retry
 from raftd.client.tls import TlsFiles, to_server_name
@@ -207,12 +207,7 @@ class TwistedDriver(LoopDriver, Service):
             time.sleep(_CLOCK_CHECK_S)  # no portable event reports a step of the clock
             previous_s, offset_s = offset_s, self._offset_s
             if offset_s < previous_s - _CLOCK_CHECK_S:
-                self._reactor.callFromThread(self._clock_set_back)
-
-    def _clock_set_back(self) -> None:
-        self._tick_at(self._now_s)
-        if self._connecting is not None:  # its timeout is delayed too
-            self._connecting.cancel()
+                self._reactor.callFromThread(lambda: self._tick_at(self._now_s))
 
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
         attempt = _ConnectionAttempt(self)
@@ -222,9 +217,7 @@ class TwistedDriver(LoopDriver, Service):
         except ValueError as error:
             self._drop(str(error))
             return None
-        attempt.cancel = self._reactor.connectTCP(
-            ip, port, factory, CONNECT_TIMEOUT_S
-        ).stopConnecting
+        attempt.cancel = self._reactor.connectTCP(ip, port, factory, timeout=None).stopConnecting
         return attempt
 
 
@@ -317,4 +310,4 @@ class _ConnectionAttempt(ClientFactory):
         return _Connection(self._driver)
 
     def clientConnectionFailed(self, connector: object, reason: Failure) -> None:
-        self._driver._drop(reason.getErrorMessage())
+        self._driver._connect_failed(reason.getErrorMessage())
