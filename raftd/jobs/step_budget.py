@@ -78,7 +78,7 @@ class Costs(msgspec.Struct, frozen=True):
                 steps = self.job
             case c.ChangeAccess(changes=changes):
                 steps = len(changes) * self.eviction
-            case c.Attach() | c.AttachAs() | c.Detach():
+            case c.Attach() | c.AttachAs() | c.Detach() | c.Liveness():
                 steps = MAX_SESSION_TUBES * self.tube
             case _:
                 steps = self.operation_cost(command)

@@ -135,6 +135,8 @@ class ClientConnection(Protocol, ABC):
         self._reply_count = 0
         self._reply_timer: Any = None
         self._state = ConnectionState.OPEN
+        #: Whether the connection ends because its client has closed it or has stopped responding.
+        self._has_client_left = False
         self._output_full = False
         self._is_paused = False
         self._is_reading = True
@@ -311,6 +313,7 @@ class ClientConnection(Protocol, ABC):
             self._read()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
+        self._has_client_left |= not self.is_closed
         self._advance(ConnectionEvent.CLOSE)
         self._limiter.forget(self)
         self._limiter.replies.release(self)
@@ -328,6 +331,7 @@ class ClientConnection(Protocol, ABC):
     def readConnectionLost(self) -> None:
         """Handle a client that has closed its side. Received requests are still executed and
         answered."""
+        self._has_client_left |= not self.is_closed
         self._advance(ConnectionEvent.CLIENT_CLOSED)
         self._limiter.set_reading(self, True)  # no more data can arrive
         self._watch_replies()
@@ -362,6 +366,7 @@ class ClientConnection(Protocol, ABC):
     def hung_up(self, is_gone: bool) -> None:
         """See `LimitedConnection.hung_up`. Received requests are still executed, but the client no
         longer waits for jobs."""
+        self._has_client_left |= not self.is_closed
         if is_gone:
             self._discard_unsent_jobs(is_client_gone=True)
             self.abort()
@@ -408,6 +413,7 @@ class ClientConnection(Protocol, ABC):
                 "closed a connection: the client has not read any data for {seconds:g} s",
                 seconds=self._stalled_s,
             )
+            self._has_client_left |= not self.is_closed
             self.abort()
         elif unsent_bytes:
             self._watch_progress()

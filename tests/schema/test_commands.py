@@ -21,7 +21,7 @@ TOPICS = {c.PutMany, c.PutBack}
 #: Commands that are sent only below the feature level of `Perform`.
 REPLACED = {c.Declare, c.Undeclare, c.SetPolicies, c.PutUnique, c.Replay, c.ChangeSchedule}
 #: Commands that no client may send, and that therefore cannot be operations.
-OF_NODES = {c.SetAside}
+OF_NODES = {c.SetAside, c.Liveness}
 WRAPPERS = {c.Perform, c.SessionRequest}
 
 

@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES, MAX_WAITING_RESERVES
+from raftd.limits import (
+    DEFAULT_SILENCE_LIMIT_S,
+    HELLO_TIMEOUT_S,
+    MAX_HELLO_FRAME_BYTES,
+    MAX_WAITING_RESERVES,
+)
 from raftd.schema import operations
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.replies import (
@@ -24,7 +29,6 @@ from raftd.schema.replies import (
     TooMany,
     UnchangedJobs,
 )
-from raftd.server.native.protocol import IDLE_TIMEOUT_S
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder, frame
 from tests.server.harness import TOKEN, Client, Listeners, decode_responses, put
@@ -465,10 +469,10 @@ class ClientListenerTests(SynchronousTestCase):
     def test_silent_connection_of_session_is_closed(self) -> None:
         client = self.client()
         for _ in range(4):
-            client.listener.wait(IDLE_TIMEOUT_S * 700)
+            client.listener.wait(DEFAULT_SILENCE_LIMIT_S * 700)
             client.send(w.PingRequest(1))
         self.assertFalse(client.listener.is_closed)
-        client.listener.wait(IDLE_TIMEOUT_S * 2_000)
+        client.listener.wait(DEFAULT_SILENCE_LIMIT_S * 2_000)
         self.assertTrue(client.listener.is_closed)
 
     def test_invalid_hellos_are_refused(self) -> None:

@@ -121,8 +121,9 @@ def end_reserve(queue: Queue, wait: Wait, reply: r.Jobs | r.NotAuthorized) -> No
 
 
 def join_queues(wait: Wait) -> None:
-    for tube in wait.tubes:
-        tube.waiters[wait] = None
+    if not wait.session.is_silent:
+        for tube in wait.tubes:
+            tube.waiters[wait] = None
 
 
 def remove_from_waiters(wait: Wait) -> None:

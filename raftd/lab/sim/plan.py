@@ -140,6 +140,8 @@ class SimOptions(msgspec.Struct, frozen=True):
     age: int = 0
     #: Whether the run ends by changing the state of a node by force.
     alters_state: bool = False
+    #: Whether session clients request silence limits, and stall.
+    has_stalls: bool = False
 
     def find_memory_limit(self, node: int) -> int:
         return self.max_memory_bytes if node % 2 else self.max_memory_bytes * 3 // 2
@@ -364,6 +366,7 @@ def draw(seed: int) -> SimOptions:
         has_small_disks=has_small_disks,
         age=age,
         alters_state=seed % 3 == 0,
+        has_stalls=Random(f"stalls {seed}").random() < 0.4,
     )
     if options.sessions and seed % 4 == 1:
         return msgspec.structs.replace(options, users="plaintext" if seed % 8 == 1 else "tls")
@@ -428,6 +431,9 @@ def plan(options: SimOptions) -> list[Event]:
         count = OPERATIONS // 4 if options.seed % 17 in (0, 4, 6, 7) else 0
         for verb in workers.choices(list(WORKER_VERBS), list(WORKER_VERBS.values()), k=count):
             events.append(Event(workers.randrange(FAULT_MS), f"session {verb}", numbers(workers)))
+        stalls = Random(f"stall times {options.seed}")
+        for _ in range(options.sessions if options.has_stalls else 0):
+            events.append(Event(stalls.randrange(FAULT_MS), "session stall", numbers(stalls)))
     for kind in options.faults:
         if kind in separate:
             events += occurrences(kind, Random(f"{kind} {options.seed}"))

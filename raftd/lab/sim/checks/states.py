@@ -25,6 +25,7 @@ from raftd.lab.sim.checks.records import (
     Violation,
     require,
 )
+from raftd.lab.sim.checks.silence import watch_silence
 from raftd.lab.sim.checks.steps import check_step
 from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process
@@ -58,6 +59,7 @@ _MAX_OPERATION_TUBES = 4 * 12
 def watch_apply(run: RunRecord, process: Process) -> None:
     """Check the order, cost and replies of each entry that the process applies."""
     machine = process.node.machine
+    watch_silence(machine)
     apply: Callable[[int, int, bytes], Effects] = machine.apply
     record = run.processes[process]
     watch_moves(run, machine)

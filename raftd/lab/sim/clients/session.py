@@ -1,7 +1,8 @@
 """Simulated session clients, built on the Python client core.
 
 `sim/checks/history.py` checks the requests and replies on the wire. A client that loses its
-connection, or whose node stops, connects to another node and resumes its session.
+connection, or whose node stops, connects to another node and resumes its session. A stalled client
+neither sends nor receives.
 """
 
 from __future__ import annotations
@@ -19,16 +20,18 @@ from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.lab.sim.checks import Checks
 from raftd.lab.sim.checks.history import HandBack, RecordedCall
+from raftd.lab.sim.checks.records import require
 from raftd.lab.sim.clients import workflows
 from raftd.lab.sim.clients.job_reads import JobReads
 from raftd.lab.sim.clients.users import NODE_LOGIN, Users
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.environment.scheduler import Scheduler
 from raftd.lab.sim.model.policies import EXAMPLES
-from raftd.lab.sim.model.sessions import REQUEST_REPLY, SESSION_REQUEST
+from raftd.lab.sim.model.sessions import PUT, REQUEST_REPLY, SESSION_REQUEST
 from raftd.lab.sim.plan import SimOptions
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.node.gateway.session_channel import SessionChannel
+from raftd.node.gateway.silence import SilenceTimer, to_limit_s
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -49,6 +52,10 @@ _TIMEOUT_S = 30.0
 _TTRS_MS = (1, 1_500, 4_000, 60_000)
 _DELAYS_MS = (0, 0, 0, 1_000)
 _WAITS_MS = (0, 0, 500, 2_000, None)
+#: The error of a sum of simulated delays, each of which is rounded down.
+_ROUNDING_S = 0.01
+_SILENCE_LIMITS_MS = (5_000, 600_000, 8_000, 0)
+_STALLS_US = (3_000_000, 7_000_000, 10_000_000, 17_000_000)
 
 #: Job operations with dedicated code in `SimSession`, the client core or the line clients.
 _DEDICATED_OPERATIONS = (
@@ -107,6 +114,7 @@ class SimSession:
         self.calls: list[RecordedCall] = []
         self.is_ending = self.is_ended = False
         self.checks = world.checks
+        self.has_stalls = world.options.has_stalls
         #: Whether subscriptions report the start of a job. Those of released clients do not.
         self.reports_start = number % 3 != 1
         self._world = world
@@ -118,6 +126,11 @@ class SimSession:
         self._removing: set[str] = set()
         self._random = Random(f"session {number}")
         self.core = Core([("node", 1)], f"session {number}", self._random, Retry())
+        if self.has_stalls:
+            self.core.silence_ms = _SILENCE_LIMITS_MS[number % len(_SILENCE_LIMITS_MS)]
+        self._stalled_until_us = 0
+        #: The events of the connection that wait for the end of a stall.
+        self._unread: list[Callable[[], None]] = []
         self._connection: _Connection | None = None
         self._calls_by_id: dict[tuple[bytes, int], RecordedCall] = {}
         self._subscription: Subscription | None = None
@@ -156,7 +169,7 @@ class SimSession:
         _, x, y, z = numbers
         tube = f"tube{x % self._tubes}"
         reserved = list(self.core.reservations.values())
-        if self.is_ended:
+        if self.is_ended or self._stalled_until_us:
             return
         match verb:
             case "put":
@@ -275,7 +288,28 @@ class SimSession:
                 self._schedule_with_defaults(tube, y, z)
             case "break":
                 self.break_connection()
+            case "stall":
+                self._stalled_until_us = self._world.now_us() + _STALLS_US[y % len(_STALLS_US)]
         self._flush()
+
+    def _resume(self) -> None:
+        """End a stall. Like a program, put a job before noticing what has happened meanwhile."""
+        self._stalled_until_us = 0
+        has_vanished = self._connection is not None and self._connection.has_vanished
+        calls = len(self.calls)
+        self._request(operations.Put("tube0", [operations.NewJob(0, 0, 4_000, self._make_body(0))]))
+        self._flush()
+        is_sent = any(call.operation and call.operation[0] == PUT for call in self.calls[calls:])
+        require(not (has_vanished and is_sent), "I63", "a put was sent on a closed connection")
+        while self._unread:
+            self._unread.pop(0)()
+
+    def receive(self, event: Callable[[], None]) -> None:
+        """Handle an event of the connection as soon as the client is not stalled."""
+        if self._stalled_until_us:
+            self._unread.append(event)
+        else:
+            event()
 
     def _wait(self, awaited: w.Awaited, number: int) -> None:
         until_s = self._now_s + (0, 1, 8)[number % 3]
@@ -447,7 +481,7 @@ class SimSession:
         connection = self._connection
         if connection is not None:
             self.connection_lost()
-            connection.process.call_soon(connection.close)
+            connection.process.call_soon(connection.client_closed)
 
     def connection_lost(self) -> None:
         """Reset the connection state."""
@@ -465,6 +499,14 @@ class SimSession:
         if self.is_ended:
             self.break_connection()
             return
+        is_due = self._world.healed or self._stalled_until_us <= self._world.now_us()
+        if self._stalled_until_us and is_due:
+            self._resume()
+        if not self._stalled_until_us:
+            self._run_timers()
+        self._world.scheduler.after(_TICK_US, self._tick)
+
+    def _run_timers(self) -> None:
         if not self.core.tick(self._now_s):
             self.break_connection()
         if self._connection is None and self.core.wants_connection(self._now_s):
@@ -475,7 +517,6 @@ class SimSession:
                 )
                 self.core.connected(self._now_s)
         self._flush()
-        self._world.scheduler.after(_TICK_US, self._tick)
 
     def _choose_login(self) -> Login | None:
         """Return the credentials for a new connection. After the faults, they have all rights."""
@@ -616,6 +657,9 @@ class _RequestDecoder:
 class _Connection:
     """A client connection to a process. It stands in for the client listener."""
 
+    is_listening = True
+    is_host_unresponsive = False
+
     def __init__(
         self, owner: SimSession, process: Process, later: Callable[..., object], login: Login | None
     ) -> None:
@@ -627,17 +671,28 @@ class _Connection:
         self._owner = owner
         self._session: SessionChannel | None = None
         self._reads: JobReads | None = None
-        self._is_closed = False
+        self._is_closed = self._has_sent_request = False
+        self._silence: SilenceTimer | None = None
+        self._limit_s = self._received_s = 0.0
+        #: Whether the node has closed the connection at the silence limit.
+        self.has_vanished = False
 
     def arrive(self, requests: list[Any]) -> None:
         if self._is_closed:
             return
         node = self.process.node
+        self._received_s = node.environment.clock.seconds()
+        if self._silence is not None:
+            self._has_sent_request = True
+            self._silence.data_received()
         for request in requests:
             if isinstance(request, w.SessionHello):
                 self._session = node.open_client_session(self._lost, self._on_reply)
                 self._session.login = self._login
                 self._session.attach(request.session_token, request.name)
+                if self._owner.has_stalls:
+                    limit_ms, self._limit_s = request.silence_ms, to_limit_s(request.silence_ms)
+                    self._silence = SilenceTimer(node, self._session, self, limit_ms, request.level)
             elif isinstance(request, w.OperationRequest) and self._session is not None:
                 operation = request.what
                 if isinstance(operation, operations.Subscribe) and not self._owner.reports_start:
@@ -677,16 +732,31 @@ class _Connection:
             self._send_reply(w.Answer(id, index, reply))
 
     def _send_reply(self, answer: w.Answer | w.AttachedHello) -> None:
-        self._later(self._owner.reply_received, self, answer)
+        self._later(self._owner.receive, partial(self._owner.reply_received, self, answer))
 
     def _lost(self) -> None:
         """Notify the client that the node has closed the connection."""
         self._is_closed = True
-        self._later(self._owner.connection_closed, self)
+        self._later(self._owner.receive, partial(self._owner.connection_closed, self))
         self.process.call_soon(self.close)
+
+    def client_vanished(self, reason: str) -> None:
+        silent_s = self.process.node.environment.clock.seconds() - self._received_s
+        text = f"a client was disconnected after {silent_s:.3f} s, before its limit"
+        require(self._is_closed or silent_s > self._limit_s - _ROUNDING_S, "I63", text)
+        assert self._session is not None
+        self._session.is_client_gone = self.has_vanished = True
+        self._lost()
+
+    def client_closed(self) -> None:
+        if self._session is not None:
+            self._session.is_client_gone |= self._has_sent_request and not self._is_closed
+        self.close()
 
     def close(self) -> None:
         self._is_closed = True
+        if self._silence is not None:
+            self._silence.stop()
         for channel in (self._session, self._reads):
             if channel is not None:
                 channel.close()

@@ -40,7 +40,7 @@ UNDECLARE, ATTACH, DETACH, SESSION_REQUEST, SET_POLICIES, PUT_UNIQUE, REPLAY, SC
     range(19, 27)
 )
 ATTACH_AS, LOG_IN, CHANGE_ACCESS, RELEASE_SESSIONS, PERFORM, PUT_RUN = 27, 28, 30, 31, 32, 33
-SET_ASIDE = 34
+SET_ASIDE, LIVENESS = 34, 35
 INSERTED, BURIED, USING, WATCHING, NOT_IGNORED, RESERVED, TIMED_OUT = range(1, 8)
 DEADLINE_SOON, DELETED, NOT_FOUND, RELEASED, TOUCHED, KICKED, PAUSED = range(8, 15)
 JOB_TOO_BIG, OUT_OF_MEMORY, DECLARED, INSERTED_MANY, KEY_REUSED, NOT_EMPTY = range(15, 21)
@@ -533,15 +533,13 @@ class Model:
             self.kept_by_pause.discard(subject)
             self.dispatch(subject)
         elif kind == _TTR_END:
-            self.jobs[subject]["timeouts"] += 1
-            self.timeouts += 1
-            clients.job_timed_out(self, self.jobs[subject], "the time to run expired")
+            clients.ttr_ended(self, self.jobs[subject])
         elif kind == _TIME_LIMIT_END:
             clients.time_limit_expired(self, self.jobs[subject])
         elif kind == _REQUEST_TIMEOUT:
             clients.timed_out(self, *subject[1:])
         elif kind == _SESSION_TIMEOUT:
-            clients.end(self, self.clients[subject])
+            clients.session_timed_out(self, self.clients[subject])
         elif kind == _RATE_LIMIT_END:
             self.policies[subject]["limited"] = None
             self.dispatch(subject)
@@ -725,6 +723,11 @@ class Model:
             return
         if tag == ATTACH_AS:
             clients.attach(self, node, number, *args)
+            return
+        if tag == LIVENESS:
+            if (client := clients.attached(self, node, number)) is not None:
+                clients.set_liveness(self, client, *args)
+            self.drop_unused_tubes()
             return
         if tag == DETACH:
             client = clients.attached(self, node, number)

@@ -9,6 +9,7 @@ A session is a dict:
 | `epoch` | number of times a connection has attached |
 | `connection` | node and session number of the attached connection, or None |
 | `until` | expiry time while disconnected |
+| `silent`, `patience` | as last reported by the client's node |
 | `delivered` | see `failures.py` |
 | `last` | id of the last request |
 | `answers` | unconfirmed replies by request id |
@@ -30,6 +31,7 @@ from raftd.lab.sim.model import (
     puts,
     schedules,
     tracking,
+    tube_expiry,
 )
 from raftd.lab.sim.model import required_rights as rights
 from raftd.lab.sim.model import users as access
@@ -55,6 +57,8 @@ _ATTEMPTS_LEVEL = _BACKOFF_LEVEL = 7
 _REPEAT_LEVEL = 8
 #: Feature level from which a pause keeps its tube.
 _PAUSES_LEVEL = 10
+#: Feature level from which the periods of a session begin again after an outage.
+_SILENCE_LEVEL = 11
 _DEFAULT_BACKOFF = {"backoff": [100], "factor": 2_000, "longest": 10_000}
 
 Model = Any  # avoids a circular import
@@ -85,6 +89,7 @@ def attach(
             "token": token,
             "epoch": 0,
             "last": 0,
+            "patience": 0,
             "delivered": None,
             "answers": {},
             "unconfirmed_reserves": {},
@@ -101,7 +106,7 @@ def attach(
         _suspend(model, session)
     if session["delivered"] is None and model.level >= failures.LEVEL:
         session["delivered"] = model.last_token
-    session |= {"name": name, "login": login, "owner": owner}
+    session |= {"name": name, "login": login, "owner": owner, "silent": False}
     session |= {"connection": (node, number), "until": None, "epoch": session["epoch"] + 1}
     _send(
         model, session, [ATTACHED, session["number"], session["epoch"], session["last"]], ["attach"]
@@ -115,7 +120,20 @@ def attached(model: Model, node: int, number: int) -> Session | None:
     return found[0] if found else None
 
 
-def detach(model: Model, session: Session, delivered: int | None = None) -> None:
+def set_liveness(model: Model, session: Session, is_silent: bool, patience_ms: int) -> None:
+    model.steps += watching(session) * model.cost["tube"]
+    session |= {"silent": is_silent, "patience": patience_ms}
+    for wait in list(session["waits"]):
+        if is_silent:
+            wait["orders"] = {}
+        elif wait in session["waits"] and not wait["suspended"]:
+            _serve_now(model, session, wait)
+
+
+def detach(
+    model: Model, session: Session, delivered: int | None = None, is_gone: bool = False
+) -> None:
+    session |= {"silent": False, "patience": 0 if is_gone else session["patience"]}
     tokens: list[Any] = [session["delivered"], delivered]
     session["delivered"] = None if None in tokens else max(tokens)
     session["connection"] = None
@@ -127,7 +145,38 @@ def suspend_detached(model: Model) -> None:
         session = model.clients[model.detaching.pop(0)]
         model.spend(model.cost["session_close"])
         _suspend(model, session)
-        session["until"] = model.now_ms + model.session_timeout_ms
+        _wait_for_return(model, session)
+
+
+def _wait_for_return(model: Model, session: Session) -> None:
+    periods = [model.session_timeout_ms]
+    periods += [session["patience"]] if model.reserved_by(session["key"]) else []
+    session["until"] = model.now_ms + max(periods)
+
+
+def _begins_again(model: Model, due_ms: int) -> bool:
+    return model.level >= _SILENCE_LEVEL and tube_expiry.is_after_outage(model, due_ms)
+
+
+def session_timed_out(model: Model, session: Session) -> None:
+    if _begins_again(model, session["until"]):
+        _wait_for_return(model, session)
+    else:
+        end(model, session)
+
+
+def ttr_ended(model: Model, job: Job) -> None:
+    node, _ = job["holder"] or (None, None)
+    if (
+        node == 0
+        and _begins_again(model, job["deadline"])
+        and access.allows(model, job["holder"], "work", job["tube"])
+    ):
+        job |= {"deadline": model.now_ms + job["ttr"], "has attempt": True}
+        return
+    job["timeouts"] += 1
+    model.timeouts += 1
+    job_timed_out(model, job, "the time to run expired")
 
 
 def _suspend(model: Model, session: Session) -> None:
@@ -366,7 +415,7 @@ def _reserve(
         model.leases[tube]["used"] = model.now_ms
     reserved: list[list[Any]] = []
     size = 0
-    while len(reserved) < count and size < _MAX_BYTES:
+    while len(reserved) < count and size < _MAX_BYTES and not session.get("silent"):
         job = groups.find_next(model, [tube for tube in tubes if not model.is_limited(tube)])
         if job is None:
             break
@@ -418,7 +467,7 @@ def _new_wait(
 
 def _join_queues(model: Model, wait: Wait) -> None:
     for tube in wait["tubes"]:
-        if tube not in wait["orders"]:
+        if tube not in wait["orders"] and not model.clients[wait["client"]]["silent"]:
             wait["orders"][tube] = model.next_order()
 
 
@@ -526,7 +575,7 @@ def _serve_now(model: Model, session: Session, wait: Wait) -> None:
             if token and not _find_still_reserved(model, session, [(id, token)]):
                 wait["unconfirmed"][place] = (id, 0, 0)
                 wait["credit"] += 1
-    if can_receive_jobs(wait):
+    if can_receive_jobs(wait) and not session["silent"]:
         _join_queues(model, wait)
         for tube in wait["tubes"]:
             if model.in_state("ready", tube):

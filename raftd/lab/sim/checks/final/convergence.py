@@ -27,6 +27,7 @@ from raftd.lab.sim.checks.states import compare_states
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.model.queue import RESERVE
 from raftd.lab.sim.simulation import Simulation
+from raftd.limits import MAX_PATIENCE_MS
 from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import ReplicationState
@@ -221,7 +222,7 @@ class ConvergenceCheck:
 
     def _wait_until_idle(self) -> None:
         self._sim.wait(
-            _IDLE_TIMEOUT_MS,
+            _IDLE_TIMEOUT_MS + (MAX_PATIENCE_MS if self._sim.options.has_stalls else 0),
             lambda: self._has_serving_leader() and not self._find_unfinished_work(),
             lambda: f"unfinished work: {self._find_unfinished_work()}",
         )
