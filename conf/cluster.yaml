@@ -35,7 +35,7 @@ nodes:
 # Optional settings with their defaults:
 election_timeout_ms: 250        # time to detect a failed leader; randomized up to twice this value
 heartbeat_ms: 50
-session_timeout_ms: 5000        # how long reservations survive a client or node failure
+session_timeout_ms: 5000        # how long reservations survive the failure of a client
 # max_job_size: 1048576         # bytes, up to 16777216; if unset, 65535 for beanstalkd clients
 snapshot_log_bytes: 268435456   # maximum log growth between snapshots; at least 1048576
 min_free_disk_bytes: 268435456  # free space required in addition to room for the next snapshot

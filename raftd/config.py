@@ -151,8 +151,8 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `nodes`: addresses by node id, or by slot with `auto_membership`.
     - `election_timeout_ms`: time to detect a failed leader, randomized up to twice this value.
     - `heartbeat_ms`: interval of the leader's heartbeats; at most half of `election_timeout_ms`.
-    - `session_timeout_ms`: how long reservations survive the failure of a client or node; at least
-      twice `election_timeout_ms`.
+    - `session_timeout_ms`: how long reservations survive the failure of a client, and the minimum
+      for that of a node; at least twice `election_timeout_ms`.
     - `max_job_size`: maximum size of a job body in bytes. If it is not set, the limit is 1 MiB, and
       65,535 bytes for puts over the line protocol.
     - `snapshot_log_bytes`: maximum growth of the log between two snapshots. Above 256 MiB of state,

@@ -481,8 +481,9 @@ class Client(ThreadDriver):
     Calls raise Unreachable, TimedOut, OutcomeUnknown or Refused, all subclasses of RaftdError.
 
     If the process is stalled for `silence_limit` seconds (default: 15, minimum: 5), the client is
-    disconnected and loses its reservations. The limit does not delay the detection of a process
-    that has exited or a machine that has failed."""
+    disconnected and loses its reservations. A client that sets the limit also has that long, up to
+    60 seconds, to reconnect after the loss of its node. The limit does not delay the detection of
+    a process that has exited while it was connected."""
 
     def connect(self, timeout: Duration = 10) -> None:
         """Wait until the client is connected. Raises Unreachable after `timeout` seconds.

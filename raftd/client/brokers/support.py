@@ -16,7 +16,7 @@ from raftd.schema import operations
 #: Maximum prefetch count and concurrency of a consumer.
 MAX_PREFETCH = MAX_CREDIT
 #: Time to run of a task. Session expiration already detects failed workers. A short value would
-#: only make tasks run twice after an outage, during which workers cannot touch their jobs.
+#: only make tasks run twice whose workers are stalled, and cannot touch their jobs.
 TASK_TTR_S = 86_400
 #: Seconds for which a worker may be stalled, for example by a task that holds the GIL. Nodes detect
 #: a dead worker by its closed socket or with TCP keepalive.
