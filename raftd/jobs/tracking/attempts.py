@@ -42,6 +42,15 @@ def get_or_create(queue: Queue, job: Job) -> AttemptState:
     return attempt
 
 
+def skip_outage(queue: Queue, job: Job) -> None:
+    """Exclude the time since the deadline from an attempt that continues, as `find_run_ms` does.
+
+    A time limit already bounds the duration of its attempt.
+    """
+    if not (attempt := get_or_create(queue, job)).limit_ms:
+        attempt.started_ms += queue.now_ms - job.deadline_ms
+
+
 def start_time_limit(queue: Queue, job: Job) -> None:
     """Start the time limit of a reserved job, if it has one that is not running yet."""
     limit_ms = find_time_limit_ms(queue, job)

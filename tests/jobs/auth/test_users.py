@@ -487,6 +487,7 @@ def test_all_commands_and_operations_have_a_transition():
         c.Leave,
         c.Attach,
         c.AttachAs,
+        c.Liveness,
         c.Detach,
         c.SessionRequest,
         c.ReleaseSessions,

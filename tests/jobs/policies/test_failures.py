@@ -108,8 +108,12 @@ def test_the_default_backoff_ends_at_one_hour():
 
 
 def test_an_outage_does_not_prolong_the_backoff():
-    delays_ms = collect_delays_ms(Tracked(), lambda queue, id: queue.later(1_000 * HOUR_MS), 2)
-    assert delays_ms[1] == pytest.approx(2 * TTR_MS, rel=0.1)
+    def time_out_after_an_outage(queue, id):
+        queue.later(1_000 * HOUR_MS)
+        queue.later(TTR_MS)  # it has begun again
+
+    delays_ms = collect_delays_ms(Tracked(), time_out_after_an_outage, 2)
+    assert delays_ms[1] == pytest.approx(2 * (TTR_MS + TTR_MS), rel=0.1)
 
 
 @pytest.mark.parametrize(("fail", "bad_jobs"), [*((fail, 2) for fail in FAILURES), (crash, 50)])

@@ -172,6 +172,7 @@ def ttr_ended(model: Model, job: Job) -> None:
         and _begins_again(model, job["deadline"])
         and access.allows(model, job["holder"], "work", job["tube"])
     ):
+        job["started"] += 0 if job["fails_at"] else model.now_ms - job["deadline"]
         job |= {"deadline": model.now_ms + job["ttr"], "has attempt": True}
         return
     job["timeouts"] += 1
