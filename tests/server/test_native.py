@@ -6,8 +6,8 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from raftd.limits import (
+    CLIENT_HELLO_TIMEOUT_S,
     DEFAULT_SILENCE_LIMIT_S,
-    HELLO_TIMEOUT_S,
     MAX_HELLO_FRAME_BYTES,
     MAX_WAITING_RESERVES,
 )
@@ -541,10 +541,12 @@ class ClientListenerTests(SynchronousTestCase):
         self.assertEqual(len(decode_responses(listener.wait(400))), 100)
 
     def test_connection_without_hello_is_closed(self) -> None:
-        self.listener.wait(HELLO_TIMEOUT_S * 1000 + 10)
+        self.listener.wait(CLIENT_HELLO_TIMEOUT_S * 1000 - 10)
+        self.assertFalse(self.listener.is_closed)
+        self.listener.wait(20)
         self.assertTrue(self.listener.is_closed)
 
     def test_idle_client_without_session_stays_connected(self) -> None:
         self.greet()
-        self.listener.wait(2 * HELLO_TIMEOUT_S * 1000)
+        self.listener.wait(2 * CLIENT_HELLO_TIMEOUT_S * 1000)
         self.assertFalse(self.listener.is_closed)

@@ -22,7 +22,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from raftd.config import Tls, TlsMode
-from raftd.limits import HELLO_TIMEOUT_S
+from raftd.limits import CLIENT_HELLO_TIMEOUT_S, HELLO_TIMEOUT_S
 from raftd.pki.authority import (
     create_revocation_list,
     new_authority,
@@ -187,6 +187,16 @@ class TlsListenerTests(SynchronousTestCase):
         )
         self.exchange(self.client(), connecting)
         self.assertTrue(connecting.disconnecting)
+
+    def test_client_listener_waits_for_a_blocked_event_loop(self) -> None:
+        context, limiter = self.certificates.client_context, ConnectionLimiter(self.clock, 9)
+        transport = self.connect(
+            SecureListener("client", self.factory, context, TlsMode.REQUIRED, self.clock, limiter)
+        )
+        self.clock.advance(CLIENT_HELLO_TIMEOUT_S - 0.1)
+        self.assertFalse(transport.disconnecting)
+        self.clock.advance(0.2)
+        self.assertTrue(transport.disconnecting)
 
     def test_incomplete_handshake_times_out(self) -> None:
         listener = self.listener()

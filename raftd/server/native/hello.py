@@ -16,6 +16,7 @@ from raftd.common.addresses import format_address
 from raftd.common.clock import Clock
 from raftd.errors import FrameError
 from raftd.limits import (
+    CLIENT_HELLO_TIMEOUT_S,
     HELLO_TIMEOUT_S,
     MAX_HELLO_FRAME_BYTES,
     MAX_PUT_BYTES,
@@ -53,7 +54,7 @@ class HelloProtocol(ClientConnection):
 
     def connectionMade(self) -> None:
         super().connectionMade()
-        self._wait_for_hello()
+        self._wait_for_hello(CLIENT_HELLO_TIMEOUT_S)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         super().connectionLost(reason)
@@ -67,6 +68,7 @@ class HelloProtocol(ClientConnection):
         """Log the client in and reply to its hello. Requests are not read until then."""
         if isinstance(hello, w.ClientHello):
             hello = w.SessionHello(hello.cluster, b"", level=0)
+        self._wait_for_hello()  # for the check of the login
         try:
             self._check_hello(hello)
             self._level = hello.level
@@ -231,7 +233,7 @@ class HelloProtocol(ClientConnection):
             )
         elif not self.is_closed:
             self._limiter.refusals[self.listener, "login-timeout"] += 1
-            self._refuse(f"no hello message received within {HELLO_TIMEOUT_S:g} s")
+            self._refuse(f"no hello message received within {CLIENT_HELLO_TIMEOUT_S:g} s")
 
     def _refuse(
         self,

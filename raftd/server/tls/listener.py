@@ -17,7 +17,7 @@ from zope.interface import implementer
 
 from raftd.common.clock import Clock
 from raftd.config import TlsMode
-from raftd.limits import HELLO_TIMEOUT_S
+from raftd.limits import CLIENT_HELLO_TIMEOUT_S, HELLO_TIMEOUT_S
 from raftd.pki.certificate_loader import Context
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.tls.transport import TlsFactory, describe_tls_failure
@@ -135,6 +135,7 @@ class SecureListener(Factory):
         self._timeouts: OrderedDict[Any, Any] = OrderedDict()
         self._is_for_peers = name == "peer"
         self._max_handshakes = MAX_PEER_HANDSHAKES if self._is_for_peers else MAX_HANDSHAKES
+        self._timeout_s = CLIENT_HELLO_TIMEOUT_S if name == "client" else HELLO_TIMEOUT_S
         #: Connections that are handshaking, or that were aborted but still have a descriptor.
         self._connections: dict[Any, _TlsDetector] = {}
 
@@ -155,7 +156,7 @@ class SecureListener(Factory):
         if not self._is_for_peers:
             self._limiter.start_login_timeout(protocol)
         self._timeouts[connection] = self._clock.callLater(
-            HELLO_TIMEOUT_S, self._timed_out, protocol
+            self._timeout_s, self._timed_out, protocol
         )
         if len(self._timeouts) > self._max_handshakes:
             oldest = next(iter(self._timeouts))
@@ -170,7 +171,7 @@ class SecureListener(Factory):
             self.connection_finished(connection)
             protocol.hand_off(self.factory)
         else:
-            self._abort(protocol, f"no TLS handshake within {HELLO_TIMEOUT_S:g} s")
+            self._abort(protocol, f"no TLS handshake within {self._timeout_s:g} s")
 
     def _abort(self, protocol: _TlsDetector, reason: str) -> None:
         """Close a connection before its handshake completes."""

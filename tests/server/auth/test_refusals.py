@@ -12,7 +12,7 @@ from twisted.logger import LogLevel, capturedLogs, formatEvent
 
 from raftd.common.passwords import hash_token
 from raftd.jobs.handlers import operation_table
-from raftd.limits import HELLO_TIMEOUT_S
+from raftd.limits import CLIENT_HELLO_TIMEOUT_S
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema import users as g
@@ -127,7 +127,7 @@ def test_exceeded_connection_quota_is_counted_once(listeners):
 
 
 def test_missing_hello_and_missing_credentials_are_counted(listeners):
-    listeners.client().wait(1_000 * (HELLO_TIMEOUT_S + 1))
+    listeners.client().wait(1_000 * (CLIENT_HELLO_TIMEOUT_S + 1))
     listeners.client().send(w.encode_hello(w.SessionHello("sim", b"", "")), 100)
     assert listeners.limiter[1].refusals == {
         ("client", "login-timeout"): 1,
