@@ -61,8 +61,9 @@ def test_timers_continue_after_the_clock_is_set_back(reactor, queue):
     errors = start_put(queue)
     reactor.advance(-3600)
     reactor.posted.get(timeout=10)()
+    for _ in range(21):
+        reactor.elapse(0.1)
     assert reactor.connectors[0].stoppedConnecting
-    reactor.elapse(2)
     assert errors == [Unreachable]
 
 
