@@ -96,6 +96,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
     ),
     o.StopReserving: {"ask": (Absent("closing the connection cancels a reserve"), _AUTOMATIC)},
     o.End: {"keeps_jobs": (_NO_SESSION, "reserve")},
+    o.EndWorker: {"worker": ("end_worker:worker", "workers:end")},
     o.Delete: {
         "jobs": ("delete:token", "delete:token"),
         "result": ("delete:result", "delete:result"),

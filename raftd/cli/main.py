@@ -41,6 +41,7 @@ from raftd.cli.queue.schedule import schedule
 from raftd.cli.queue.stats import stats
 from raftd.cli.queue.tube import tube, tubes
 from raftd.cli.queue.work import work
+from raftd.cli.queue.workers import workers
 from raftd.cli.security.audit import audit
 from raftd.cli.security.grant import grant
 from raftd.cli.security.init import init
@@ -93,6 +94,7 @@ class _Main(click.Group):
         tubes,
         stats,
         work,
+        workers,
         console,
         tube,
         schedule,

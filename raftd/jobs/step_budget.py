@@ -24,7 +24,13 @@ from dataclasses import dataclass
 
 import msgspec
 
-from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN, MAX_SESSION_TUBES, Limits
+from raftd.limits import (
+    MAX_REPLAY_JOBS,
+    MAX_REPLAY_SCAN,
+    MAX_SESSION_TUBES,
+    MAX_WATCHED_TUBES,
+    Limits,
+)
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 
@@ -109,6 +115,8 @@ class Costs(msgspec.Struct, frozen=True):
                 return 2 * len(tubes) * self.tube
             case o.Flow() | o.StopReserving() | o.End():
                 return MAX_SESSION_TUBES * self.tube
+            case o.EndWorker():
+                return MAX_WATCHED_TUBES * self.tube
             case o.Replay() | o.Clear():
                 return MAX_REPLAY_SCAN * self.tube + MAX_REPLAY_JOBS * (self.kick + self.eviction)
             case o.Kick() | c.Kick() | c.KickJob():

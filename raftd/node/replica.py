@@ -12,6 +12,7 @@ from raftd.node.peers.comparison.reports import StateComparison
 from raftd.node.state import NodeState
 from raftd.raft.membership import decode
 from raftd.raft.messages import Entry, EntryKind
+from raftd.schema.replies import Dismissed
 
 _BATCH = EntryKind.BATCH  # avoids a slow enum lookup
 
@@ -65,7 +66,9 @@ class Replica:
                 if owner != number:
                     affected.add(owner)
                 elif is_own and (session := gateway.sessions.get(session_number)) is not None:
-                    if can_hold:
+                    if type(reply) is Dismissed:
+                        gateway.abandon(session)
+                    elif can_hold:
                         send = partial(session.reply_received, index=entry.index)
                         self._held_replies.deliver(session, reply, send)
                     else:

@@ -13,6 +13,7 @@ import msgspec
 
 from raftd.schema.levels import Since
 from raftd.schema.policy import PolicyChange
+from raftd.schema.worker_ids import WorkerId
 
 Action = Literal["move", "kick", "delete"]
 
@@ -513,6 +514,17 @@ class End(_Operation, frozen=True, tag=16):
     keeps_jobs: bool = False
 
 
+class EndWorker(_Operation, frozen=True, tag=31):
+    """End the session of a worker, close its connection, and requeue its jobs.
+
+    As after a lost connection, each job that has started incurs a failed attempt.
+    """
+
+    since = 11
+
+    worker: WorkerId
+
+
 #: Operations on several jobs.
 JobsOperation = (
     Delete
@@ -536,7 +548,14 @@ TubeOperation = Kick | Pause | Declare | Undeclare | SetPolicies | Replay | Clea
 
 #: Operations that a connection can submit through `commands.Perform`.
 ConnectionOperation = (
-    Put | DeleteAndPut | SetValue | Reserve | JobsOperation | TubeOperation | ScheduleOperation
+    Put
+    | DeleteAndPut
+    | SetValue
+    | Reserve
+    | JobsOperation
+    | TubeOperation
+    | ScheduleOperation
+    | EndWorker
 )
 
 #: Client protocol operations.

@@ -157,6 +157,12 @@ class TakenOver(_Reply, frozen=True, tag=22):
     """Another connection was attached to the session."""
 
 
+class Dismissed(_Reply, frozen=True, tag=71):
+    """An operator has ended the session. The gateway closes the connection instead of replying."""
+
+    since = 11
+
+
 class Children(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of children of a parent job: in total, not yet ended, and by outcome.
 
@@ -398,6 +404,7 @@ Reply = (
     | Touched
     | Attached
     | TakenOver
+    | Dismissed
     | RequestReply
     | LoggedIn
     | AccessChanged

@@ -43,6 +43,7 @@ from raftd.limits import (
 from raftd.schema import operations, users
 from raftd.schema.policy import PolicyChange
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
+from raftd.schema.worker_ids import WorkerId
 from raftd.wire.client import FindRequest
 from raftd.wire.policy_document import find_policy_problem
 from raftd.wire.schedule_document import SCHEDULE_NAME, is_schedule_name
@@ -212,6 +213,10 @@ def _check_job_id(name: str, job: int | operations.JobAndToken) -> str:
     return "" if is_valid else f"{name}: ids and tokens must be between 0 and 2^63 - 1"
 
 
+def _check_worker_id(name: str, id: WorkerId) -> str:
+    return _check_range(name, min(id), _MAX_ID) or _check_range(name, max(id), _MAX_ID)
+
+
 def _check_tube(name: str, tube: str) -> str:
     return "" if is_tube_name(tube) else INVALID_TUBE
 
@@ -298,6 +303,7 @@ _CHECKS: dict[str, _Check] = {
     "text": _max_length(MAX_PROGRESS_LENGTH),
     "ids": _unless_empty(_list_of(_check_job_id, MAX_REPLAY_JOBS)),
     "name": _check_schedule_name,
+    "worker": _check_worker_id,
     "every_ms": _unless_empty(_up_to(_MAX_MS, _MIN_EVERY_MS)),
     "changes": _check_policy_changes,
     "policy": lambda name, policy: find_policy_problem(policy),

@@ -505,7 +505,16 @@ def test_memory_of_an_open_page_is_bounded(cluster, queue, open_page):
 
 # -- accessibility --------------------------------------------------------------------------------
 
-VIEWS = ("#/", "#/tubes", "#/tube/kinds", "#/job/KIND", "#/schedules", "#/nodes", "#/users")
+VIEWS = (
+    "#/",
+    "#/tubes",
+    "#/tube/kinds",
+    "#/job/KIND",
+    "#/workers",
+    "#/schedules",
+    "#/nodes",
+    "#/users",
+)
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ PORTABLE = """put t a b; reserve t; release 4 --token 4; reserve t; bury 4 --tok
     console -c node-1.yaml; tube set t max_jobs=9; tube show; tube unset t; tube apply tubes.yaml
     put t c; jobs t; errors t; job 6; cancel 6; reserve t; bury 5 --token 7; replay 5; reserve t
     delete 5 --token 8; wait 5; tube declare d; tube pause d; tube resume d
-    attention; tube undeclare d; docs guarantees
+    attention; workers; tube undeclare d; docs guarantees
     tube clear t ready; schedule add s w a --cron '0 0 1 1 *' --zone Europe/Paris
     schedule list; schedule show s; schedule pause s; schedule resume s; schedule run s
     schedule remove s; work tests.client.other_systems:stop --tube w; member replace 8 9

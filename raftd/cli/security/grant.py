@@ -31,7 +31,7 @@ def grant(
     read     show tubes, jobs, policies and schedules
     manage   kick jobs; delete jobs that are not reserved; pause and declare tubes;
              set policies and schedules; replay dead letters
-    operate  manage users, cluster members, leadership and backups
+    operate  manage users, cluster members, leadership and backups; end workers' sessions
     """
     grants = combine(right, tubes, deny)
     change_access(cluster, *(AddGrant(user, each) for each in grants), force=force)

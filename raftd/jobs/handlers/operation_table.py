@@ -30,7 +30,7 @@ from raftd.jobs.handlers import job_operations as jobs
 from raftd.jobs.handlers import put_runs, puts, replay, schedules, successors, values
 from raftd.jobs.handlers import tube_operations as tubes
 from raftd.jobs.model.session import AnySession, ClientSession, ConnectionSession
-from raftd.jobs.sessions import clients, connections, subscriptions
+from raftd.jobs.sessions import clients, connections, subscriptions, workers
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -143,6 +143,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.PauseSchedule: (schedules.pause, require_schedule),
     o.RunSchedule: (schedules.run, require_schedule),
     o.End: (_end, require_user),
+    o.EndWorker: (workers.end_worker, require_operator),
     # Connection commands. Single-job commands are frequent and have their own reply types.
     c.Put: (puts.put_job, require_put),
     c.PutRun: (put_runs.put_run, require_put),
@@ -168,7 +169,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
 }
 
 #: Operations for which the gateway budgets the worst case. Their transitions charge the real cost.
-_ESTIMATED = frozenset({o.Flow, o.StopReserving, o.End, o.Replay, o.Clear})
+_ESTIMATED = frozenset({o.Flow, o.StopReserving, o.End, o.EndWorker, o.Replay, o.Clear})
 
 
 def charge_operation(queue: Queue, operation: o.Operation) -> None:

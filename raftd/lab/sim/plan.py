@@ -22,6 +22,8 @@ FAULT_MS = 20_000
 OPERATIONS = 500
 #: Number of requests of the administrator, in a run with users.
 _USER_CHANGES = 60
+#: Number of sessions that an operator ends, in some runs.
+_WORKER_ENDINGS = 20
 
 #: Faults and their base rates per simulated second. `draw` scales each rate by a random factor.
 FAULTS: dict[str, float] = {
@@ -434,6 +436,10 @@ def plan(options: SimOptions) -> list[Event]:
         stalls = Random(f"stall times {options.seed}")
         for _ in range(options.sessions if options.has_stalls else 0):
             events.append(Event(stalls.randrange(FAULT_MS), "session stall", numbers(stalls)))
+        endings = Random(f"endings {options.seed}")
+        for _ in range(_WORKER_ENDINGS if options.seed % 19 in (10, 18) else 0):
+            at_ms = endings.randrange(FAULT_MS)
+            events.append(Event(at_ms, "session end worker", numbers(endings)))
     for kind in options.faults:
         if kind in separate:
             events += occurrences(kind, Random(f"{kind} {options.seed}"))

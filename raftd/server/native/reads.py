@@ -40,6 +40,7 @@ from raftd.server.auth.read_permissions import (
     hide_unreadable_dead_letter,
 )
 from raftd.server.auth.refusals import OPERATE
+from raftd.server.native import workers
 from raftd.server.native.workflows import find_child_results, find_groups, find_wait_reason
 from raftd.wire import client as w
 from raftd.wire.validation import MAX_TUBES_PER_REQUEST, find_problem
@@ -322,6 +323,10 @@ def _find_schedules(view: _View, read: w.SchedulesRequest) -> w.SchedulesFound:
     )
 
 
+def _find_workers(view: _View, read: w.WorkersRequest) -> w.WorkersFound:
+    return workers.find_workers(view.machine, view.now_ms, view.permissions, read.after, read.limit)
+
+
 def _find_result(view: _View, read: w.ResultRequest) -> w.ResultFound:
     found = view.machine.policies.finished.find(read.job, view.now_ms)
     if found is None or not view.permissions.can_read(found.tube):
@@ -443,6 +448,7 @@ READS: dict[type, _Read] = {
         _find_schedules,
         lambda machine: estimate_scan_steps(machine, len(machine.schedules.by_name)),
     ),
+    w.WorkersRequest: _Read(_find_workers, workers.count_scanned),
     w.ResultRequest: _Read(_find_result),
     w.PoliciesRequest: _Read(
         _find_policies, lambda machine: estimate_scan_steps(machine, len(machine.policies.tubes))

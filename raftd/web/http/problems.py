@@ -130,6 +130,9 @@ PROBLEMS: dict[str, ProblemKind] = {
         "The result of the job is unknown",
         "Results are kept only for the tube policy's `retain_s`, if set.",
     ),
+    "no-such-worker": ProblemKind(
+        404, "The worker does not exist", "Its session has already ended."
+    ),
     "no-schedule": ProblemKind(404, "The schedule does not exist", "Create it with PUT."),
     "schedule-changed": ProblemKind(
         409,

@@ -368,7 +368,10 @@ def describe_error(error: Exception) -> str:
         return "invalid JSON: the input is empty or incomplete, or contains an unpaired surrogate"
     if _BODY_IS_NOT_TEXT.fullmatch(str(error)):
         return f"{error}; use `json` for a JSON value"
-    return _PATTERN.sub(
-        lambda found: "a name of " + TUBE_NAME if "A-Za-z0-9" in found[0] else "visible ASCII",
-        str(error),
-    )
+    return _PATTERN.sub(_describe_pattern, str(error))
+
+
+def _describe_pattern(found: re.Match[str]) -> str:
+    if "A-Za-z0-9" in found[0]:
+        return f"a name of {TUBE_NAME}"
+    return "the id of a worker" if "[1-9][0-9]" in found[0] else "visible ASCII"

@@ -26,12 +26,14 @@ import { signInView } from "./signin.js";
 import { tubeView } from "./tube.js";
 import { tubesView } from "./tube_list.js";
 import { usersView } from "./users.js";
+import { workersView } from "./workers.js";
 
 const VIEWS = {
   "": overviewView,
   tubes: tubesView,
   tube: tubeView,
   job: jobView,
+  workers: workersView,
   schedules: schedulesView,
   nodes: nodesView,
   users: usersView,
@@ -41,6 +43,7 @@ const LONG_ELECTION_S = 3;
 const TABS = [
   ["", "Overview", "o"],
   ["tubes", "Tubes", "t"],
+  ["workers", "Workers", "w"],
   ["schedules", "Schedules", "s"],
   ["nodes", "Nodes", "n"],
   ["users", "Users", "u"],
@@ -247,7 +250,7 @@ function changeTheme() {
 
 const KEYS = [
   ["/", "Filter"],
-  ["g, then o t s n u", "Overview, Tubes, Schedules, Nodes, Users"],
+  ["g, then o t w s n u", "Overview, Tubes, Workers, Schedules, Nodes, Users"],
   ["j", "Go to a job by its id"],
   ["n, p", "Next page, previous page"],
   ["Esc", "Close the dialog"],

@@ -1,4 +1,4 @@
-"""Cluster membership and leadership (`/v1/cluster`), like `raftd member` and `raftd leader`."""
+"""The members and the leader of the cluster (`/v1/cluster`), and its workers (`/v1/workers`)."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.node import Node
 from raftd.raft.admin_results import AdminOutcome
@@ -18,12 +19,17 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.worker_ids import format_worker_id, parse_worker_id
 from raftd.server.auth.read_permissions import check_operator
 from raftd.server.native.admin import describe_members, execute_audited
+from raftd.server.native.workers import count_scanned, find_workers
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
-from raftd.web.v1.base import QueueApi
+from raftd.web.v1.base import OPERATION_PROBLEMS, QueueApi
+from raftd.wire.worker_document import WorkerDocument
 
 #: The options of a route that changes the members or the leader.
 _ADMIN: dict[str, Any] = {
@@ -144,3 +150,43 @@ class ClusterApi(QueueApi):
     async def _remove(self, request: RoutedRequest) -> Cluster:
         """Remove a member permanently."""
         return await self._administer(request, RemoveMember(request.parts["node"]))
+
+
+class _WorkerPage(s.Input):
+    after: s.WorkerId = "0"
+    limit: s.PageSize = 100
+
+
+class WorkerList(Struct):
+    """Workers, sorted by id. `more`: the list is not complete, even if `workers` is empty; repeat
+    the request with this `after`."""
+
+    workers: list[WorkerDocument]
+    after: str
+    more: bool
+
+
+class WorkerApi(QueueApi):
+    @route("GET", "/v1/workers", query=_WorkerPage)
+    async def _list_workers(self, request: RoutedRequest) -> WorkerList:
+        """List the sessions that hold jobs or wait for them."""
+        after, limit = parse_worker_id(request.query.after), request.query.limit
+
+        def query(machine: StateMachine, now_ms: int) -> WorkerList:
+            found = find_workers(machine, now_ms, request.permissions, after, limit)
+            workers = [WorkerDocument.from_info(info) for info in found.workers]
+            return WorkerList(workers, format_worker_id(found.after), found.has_more)
+
+        return await self._read(request, query, count_scanned)
+
+    @route(
+        "DELETE",
+        "/v1/workers/{worker}",
+        RequiredPermission.OPERATE,
+        problems=("no-such-worker", *OPERATION_PROBLEMS),
+    )
+    async def _end_worker(self, request: RoutedRequest) -> None:
+        """End the session of a worker, and return its jobs as after a lost connection."""
+        operation = operations.EndWorker(parse_worker_id(request.parts["worker"]))
+        if isinstance(await self._perform(request, operation), r.NotFound):
+            raise Rejected("no-such-worker")

@@ -18,7 +18,7 @@ from raftd.web.http.openapi import specification
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, Router, collect_routes, route
 from raftd.web.topics import Topics
 from raftd.web.v1.backup import BackupApi
-from raftd.web.v1.cluster import ClusterApi
+from raftd.web.v1.cluster import ClusterApi, WorkerApi
 from raftd.web.v1.history import HistoryApi
 from raftd.web.v1.jobs import JobApi
 from raftd.web.v1.policies import PolicyApi
@@ -84,6 +84,7 @@ def v1(
         WorkflowApi(node, clock, context),
         PolicyApi(node, clock, context),
         ScheduleApi(node, clock, context),
+        WorkerApi(node, clock, context),
         ClusterApi(node, clock, context),
         HistoryApi(node, clock, context),
         BackupApi(node, clock, context),

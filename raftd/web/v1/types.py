@@ -21,6 +21,7 @@ from raftd.limits import ERROR_KIND_LENGTH, MAX_GROUP_LENGTH, MAX_UNIQUE_KEY_LEN
 from raftd.node.monitoring import job_events
 from raftd.schema.figures import Figures
 from raftd.schema.policy import DeadReason
+from raftd.schema.worker_ids import WORKER_ID_PATTERN
 from raftd.server.native.reads import describe_job
 from raftd.wire.client import JobInfo, WaitReason
 from raftd.wire.policy_document import Seconds
@@ -37,6 +38,7 @@ JobId = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 NonNegative = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 PageSize = Annotated[int, Meta(ge=1, le=1_000)]
 NodeId = Annotated[int, Meta(ge=1, le=(1 << 31) - 1)]
+WorkerId = Annotated[str, Meta(pattern=rf"^{WORKER_ID_PATTERN}$(?!\n)")]
 Token = Annotated[
     int,
     Meta(
@@ -77,7 +79,14 @@ LongPollTimeout = Annotated[
 DEFAULT_PRIORITY, DEFAULT_TTR_MS = 65_536, 60_000
 
 #: The types of path parameters.
-PARTS = {"tube": TubeName, "name": ScheduleName, "id": JobId, "node": NodeId, "topic": TubeName}
+PARTS = {
+    "tube": TubeName,
+    "name": ScheduleName,
+    "id": JobId,
+    "node": NodeId,
+    "topic": TubeName,
+    "worker": WorkerId,
+}
 
 
 def ms(seconds: float) -> int:

@@ -115,6 +115,7 @@ from raftd.wire.client.users import (
     UsersRequest,
     WhoAmIRequest,
 )
+from raftd.wire.client.workers import WorkerInfo, WorkersFound, WorkersRequest, WorkerState
 from raftd.wire.legacy import LegacyRequest
 
 __all__ = [
@@ -206,6 +207,10 @@ __all__ = [
     "WaitRequest",
     "Waited",
     "WhoAmIRequest",
+    "WorkerInfo",
+    "WorkerState",
+    "WorkersFound",
+    "WorkersRequest",
     "decode_attached_hello",
     "decode_client_hello",
     "decode_node_hello",

@@ -9,7 +9,17 @@ import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
 from raftd.schema.replies import AccessChanged, AccessRefused, OperationReply, TakenOver
-from raftd.wire.client import attention, backups, jobs, members, schedules, status, tubes, users
+from raftd.wire.client import (
+    attention,
+    backups,
+    jobs,
+    members,
+    schedules,
+    status,
+    tubes,
+    users,
+    workers,
+)
 from raftd.wire.client.base import BaseMessage, Done, Failed, is_authorization_failure
 from raftd.wire.client.session import (
     AttachedHello,
@@ -45,6 +55,7 @@ Read = (
     | users.UsersRequest
     | users.AuditRequest
     | users.WhoAmIRequest
+    | workers.WorkersRequest
 )
 Request = (
     OperationRequest
@@ -93,6 +104,7 @@ NodeReply = (
     | tubes.ErrorsFound
     | tubes.TubesFound
     | jobs.History
+    | workers.WorkersFound
 )
 
 

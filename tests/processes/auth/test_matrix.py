@@ -31,6 +31,7 @@ from raftd.schema import users as g
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.search import Search
 from raftd.schema.users import Grant, Right
+from raftd.schema.worker_ids import NO_WORKER
 from raftd.server import line
 from raftd.server.native import protocol as client_listener
 from raftd.testing.local_cluster import wait_for
@@ -354,7 +355,7 @@ class ClientSession:
         session_token = secrets.token_bytes(SESSION_TOKEN_BYTES)
         hello = w.SessionHello("", session_token, "", token, silence_ms=600_000)
         self._socket.sendall(w.encode_hello(hello))
-        w.decode_attached_hello(self._frame())
+        self.hello = w.decode_attached_hello(self._frame())
         self._decoder.raise_size_limit()
         self._id = 0
 
@@ -448,6 +449,7 @@ OPERATIONS: dict[type, tuple[Need, Callable[[NodeWithUsers], operations.Operatio
         WORK,
         lambda node: operations.ReportAttempt(TUBE, 1, operations.AttemptReport("done")),
     ),
+    operations.EndWorker: (OPERATE, lambda node: operations.EndWorker(NO_WORKER)),
     operations.End: (USER, lambda node: operations.End()),
     operations.SetSchedule: (BOTH, lambda node: operations.SetSchedule("beat", _make_plan())),
     operations.PauseSchedule: (MANAGE, _with_schedule(operations.PauseSchedule("beat", True))),
@@ -507,6 +509,7 @@ REQUESTS: dict[type, tuple[Need, Callable[[NodeWithUsers], w.Request]]] = {
     w.ErrorsRequest: (READ, lambda node: w.ErrorsRequest(1, TUBE)),
     w.AttentionRequest: (USER, lambda node: w.AttentionRequest(1)),
     w.ChildResultsRequest: (READ, lambda node: w.ChildResultsRequest(1, _open_parent(node))),
+    w.WorkersRequest: (READ, lambda node: _with_worker(node, w.WorkersRequest(1))),
     w.WhoAmIRequest: (USER, lambda node: w.WhoAmIRequest(1)),
     w.MembersRequest: (USER, lambda node: w.MembersRequest(1)),
     w.StatusRequest: (OVERVIEW, lambda node: w.StatusRequest(1)),
@@ -533,6 +536,13 @@ def _request_schedules(node: NodeWithUsers) -> w.Request:
     return w.SchedulesRequest(1, "beat")
 
 
+def _with_worker(node: NodeWithUsers, request: Any) -> Any:
+    """Let the operator's client hold a job, and return `request`."""
+    node.put_ready()
+    assert node.client.reserve(TUBE, timeout=5) is not None
+    return request
+
+
 def _request_unique_job(node: NodeWithUsers) -> w.Request:
     node.client.put_unique(TUBE, "x", "key", delay=600)
     return w.UniqueRequest(1, TUBE, "key")
@@ -555,6 +565,7 @@ EMPTY = {
     w.FiguresFound: lambda reply: not reply.tubes,
     w.History: lambda reply: not reply.events,
     w.SchedulesFound: lambda reply: not reply.schedules,
+    w.WorkersFound: lambda reply: not reply.workers,
     w.ResultFound: lambda reply: reply.job is None,
     w.ChildResults: lambda reply: reply.results is None,
     w.Waited: lambda reply: reply.outcome == "unknown",
@@ -651,6 +662,12 @@ def _call_reserve(node: NodeWithUsers) -> HttpCall:
     return "POST", "/v1/reserve", {"tubes": [TUBE]}
 
 
+def _call_end_worker(node: NodeWithUsers) -> HttpCall:
+    session = ClientSession(node.ports["client"], make_token("everything"))
+    session.close()
+    return "DELETE", f"/v1/workers/{session.hello.session}", None
+
+
 def _call_policy(method: str) -> Callable[[NodeWithUsers], HttpCall]:
     def make(node: NodeWithUsers) -> HttpCall:
         node.client.set_policy(TUBE, {"retain_s": 3600})
@@ -712,6 +729,8 @@ ROUTES: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
     "remove_schedule": (MANAGE, _call_schedule("DELETE")),
     "pause_schedule": (MANAGE, _call_schedule("POST", "/pause", {"paused": True})),
     "run_schedule": (BOTH, _call_schedule("POST", "/run")),
+    "list_workers": (READ, lambda node: _with_worker(node, ("GET", "/v1/workers", None))),
+    "end_worker": (OPERATE, _call_end_worker),
     "show": (USER, _call("GET", "/v1/cluster")),
     "transfer": (OPERATE, _call("POST", "/v1/cluster/transfer", {"node": 99})),
     "add": (
@@ -748,7 +767,12 @@ PATHS: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
     "/message, PUT": (PUT, _call("PUT", "/message", {"topic": TUBE, "message": "x"})),
     "/message, GET": (WORK, lambda node: _call_message(node)),
 }
-LISTS = {"/v1/tubes": "tubes", "/v1/policies": "policies", "/v1/schedules": "schedules"}
+LISTS = {
+    "/v1/tubes": "tubes",
+    "/v1/policies": "policies",
+    "/v1/schedules": "schedules",
+    "/v1/workers": "workers",
+}
 
 
 def _call_message(node: NodeWithUsers) -> HttpCall:

@@ -18,6 +18,7 @@ import msgspec
 from raftd.client.core.core import Core
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
+from raftd.jobs.machine import StateMachine
 from raftd.lab.sim.checks import Checks
 from raftd.lab.sim.checks.history import HandBack, RecordedCall
 from raftd.lab.sim.checks.records import require
@@ -44,6 +45,7 @@ from raftd.schema.levels import (
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.search import Search
 from raftd.schema.users import Login
+from raftd.schema.worker_ids import NO_WORKER
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 
@@ -286,6 +288,8 @@ class SimSession:
                 self._change_schedule(tube, x, y, z)
             case "defaults" if self._level >= OPERATIONS_LEVEL:
                 self._schedule_with_defaults(tube, y, z)
+            case "end worker" if self.process is not None:
+                self._request(_choose_worker_ending(self.process.node.machine, x, y))
             case "break":
                 self.break_connection()
             case "stall":
@@ -601,6 +605,15 @@ def _choose_lease_operation(number: int, tube: str) -> operations.Operation:
         operations.Reserve([tube]),
     )
     return choices[number % len(choices)]
+
+
+def _choose_worker_ending(machine: StateMachine, x: int, y: int) -> operations.EndWorker:
+    """Choose any session, including the sender's. Sometimes its incarnation is wrong."""
+    ids = [(0, 0, number) for number in machine.clients.sessions]
+    for gateway in machine.gateways.values():
+        ids += [(gateway.node, gateway.incarnation, number) for number in gateway.sessions]
+    node, incarnation, number = sorted(ids)[x % len(ids)] if ids else NO_WORKER
+    return operations.EndWorker((node, incarnation + (y % 8 == 0), number))
 
 
 def _choose_schedule_operation(

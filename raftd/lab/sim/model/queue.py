@@ -560,7 +560,7 @@ class Model:
                 # The reserved jobs have changed since the warning was scheduled.
                 self.sessions[key]["warn"] = warn_ms
             else:
-                self._end_wait(
+                self.end_wait(
                     self.sessions[key],
                     reply=[TIMED_OUT if kind == _RESERVE_TIMEOUT else DEADLINE_SOON],
                 )
@@ -589,9 +589,9 @@ class Model:
                 continue
             if not access.allows(self, waiters[0]["key"], "work", tube):
                 self.spend(self.cost["reservation"])
-                self._end_wait(waiters[0], reply=[access.NOT_AUTHORIZED])
+                self.end_wait(waiters[0], reply=[access.NOT_AUTHORIZED])
                 continue
-            self._end_wait(waiters[0], job)
+            self.end_wait(waiters[0], job)
 
     def _dispatch_remaining(self) -> None:
         while self.undispatched and self.remaining_steps > 0:
@@ -605,7 +605,7 @@ class Model:
         self._replies.append((*key, reply))
         self.reply_commands.append(command)
 
-    def _end_wait(
+    def end_wait(
         self,
         session: dict[str, Any],
         job: dict[str, Any] | None = None,
@@ -692,7 +692,7 @@ class Model:
             self._closed_session_timers = [
                 timer for timer in self._closed_session_timers if timer[2] != session_key
             ]
-            self._end_wait(session)
+            self.end_wait(session)
         self.spend(len(session["watched"]) * self.cost["tube"])
         session["watched"], session["used"] = [], "default"
         self.drop_unused_tubes()
@@ -761,7 +761,7 @@ class Model:
         )
         leases.update(self)  # a new session watches the default tube
         if session["wait"]:
-            self._end_wait(session, reply=[TIMED_OUT])
+            self.end_wait(session, reply=[TIMED_OUT])
             if [tag, *args[:1]] != [TOUCH, 0]:
                 self.commands_during_reserve.append((key, command))
         reply = rights.check_command(self, session, [tag, *args]) or _LINE_COMMANDS[tag](

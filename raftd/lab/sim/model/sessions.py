@@ -40,9 +40,9 @@ from raftd.lab.sim.model import users as access
 PUT, RESERVE, SUBSCRIBE, FLOW, CANCEL, DELETE, RELEASE, FAIL, BURY, TOUCH = range(1, 11)
 KICK, KICK_JOBS, PAUSE, DECLARE, UNDECLARE, END, SET_POLICIES, REPLAY = range(11, 19)
 CLEAR, DEAD_LETTER, CANCEL_JOBS, START_JOBS, REPORT_PROGRESS = range(22, 27)
-CLOSE_PARENTS, DELETE_AND_PUT, SET_VALUE = 27, 28, 30
+CLOSE_PARENTS, DELETE_AND_PUT, SET_VALUE, END_WORKER = 27, 28, 30, 31
 NOT_FOUND, KICKED, ATTACHED, TAKEN_OVER, JOBS, SUBSCRIBED, PUSHED = 10, 13, 21, 22, 23, 24, 25
-UNCHANGED_JOBS, TOO_MANY, FLOWING, ENDED, REQUEST_REPLY = 26, 27, 28, 29, 30
+UNCHANGED_JOBS, TOO_MANY, FLOWING, ENDED, REQUEST_REPLY, DISMISSED = 26, 27, 28, 29, 30, 71
 SESSION_REQUEST = 22
 DAMAGE_ERROR = "the body is damaged on disk, and no connected node has an intact copy"
 
@@ -765,6 +765,25 @@ def _undeclare(model: Model, session: Session, id: int, tube: str) -> Any:
     return model.run_line_command(19, session["key"], tube)
 
 
+def _end_worker(model: Model, operator: Session, id: int, worker: list[int]) -> list[int]:
+    node, incarnation, number = worker
+    if (node, incarnation) == (0, 0) and number in model.clients:
+        client = model.clients[number]
+        if client["connection"] is not None:
+            model.add_reply(client["connection"], ["end worker"], [DISMISSED])
+            client |= {"connection": None, "delivered": None}
+        end(model, client)
+        return [ENDED]
+    session = model.sessions.get((node, number))
+    if session is None or session["incarnation"] != incarnation:
+        return [NOT_FOUND]
+    if session["wait"]:
+        model.end_wait(session)
+    model.close(session | {"used": "default", "watched": []})
+    model.add_reply(session["key"], ["end worker"], [DISMISSED])
+    return [ENDED]
+
+
 def _make_schedule_operation(tag: int) -> Any:
     return lambda model, session, id, *operation: schedules.apply_operation(
         model, session["key"], [tag, *operation]
@@ -815,4 +834,5 @@ _OPERATIONS: dict[int, Any] = {
         23, session["key"], changes
     ),
     UNDECLARE: _undeclare,
+    END_WORKER: _end_worker,
 }

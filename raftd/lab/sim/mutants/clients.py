@@ -13,15 +13,19 @@ from raftd.client.core.subscriptions import Subscriptions
 from raftd.jobs import reservations
 from raftd.jobs.handlers import job_operations, request_deduplication
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.session import ClientSession, Wait
-from raftd.jobs.sessions import clients, subscriptions
+from raftd.jobs.model.session import ClientSession, ConnectionSession, Wait
+from raftd.jobs.sessions import clients, subscriptions, workers
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.node.gateway.silence import SilenceTimer
 from raftd.schema import commands as c
 from raftd.schema import operations as o
+from raftd.schema import replies as r
 from raftd.wire.client import AttachedHello
 
+_ENDING = Focus(
+    {"session put": 40, "session reserve": 40, "client reserve": 40, "session end worker": 30}
+)
 _PREFETCHING = Focus(
     {"session put": 60, "session prefetch": 80, "session start": 30, "session finish": 30}
 )
@@ -111,6 +115,23 @@ def _detached_session_ends_immediately(original: Any) -> Any:
             clients.end_session(machine, session)
 
     return suspend_detached
+
+
+@mutant("ended worker uses no attempt", workers, "_end_client_session", focus=_ENDING)
+def _ended_worker_uses_no_attempt(original: Any) -> Any:
+    def end_client_session(machine: StateMachine, session: ClientSession) -> None:
+        session.releases = True
+        original(machine, session)
+
+    return end_client_session
+
+
+@mutant("ended connection keeps its jobs", workers, "_end_connection", focus=_ENDING)
+def _ended_connection_keeps_its_jobs(original: Any) -> Any:
+    def end_connection(machine: StateMachine, session: ConnectionSession) -> None:
+        machine.replies.append((*session.key, r.Dismissed()))
+
+    return end_connection
 
 
 @mutant("credit of subscriptions ignored", Wait, "accepts_jobs")

@@ -1,0 +1,77 @@
+"""`raftd workers`: list the workers, or end the session of a worker."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.cli.support.output import JsonFormat, json_rows, print_table, stream_rows
+from raftd.cli.support.times import format_span
+from raftd.common.reporting import printable
+from raftd.errors import CommandRefused
+from raftd.schema.worker_ids import NO_WORKER, format_worker_id, parse_worker_id
+from raftd.wire.client import WorkerInfo
+from raftd.wire.worker_document import WorkerDocument
+
+_HEADINGS = ("id", "name", "user", "node", "state", "jobs", "oldest", "running", "tubes")
+
+
+@click.command(short_help="List the workers, or end the session of a worker.")
+@click.option("--end", "id", metavar="ID", help="End the session of this worker.")
+@json_rows("lines")
+@cluster_options()
+def workers(id: str | None, form: JsonFormat | None, cluster: ClusterClient) -> None:
+    """List the clients that hold jobs or wait for them, and how long their oldest job has run.
+
+    --end returns a worker's jobs as if it had crashed, so each job that has started incurs a failed
+    attempt. It does not stop the process, which continues with a new session if it is alive. This
+    requires the right to operate the cluster. The exit status is 1 if the session has already
+    ended.
+    """
+    if id is not None:
+        if form is not None:
+            raise click.UsageError("--end and --json cannot be combined")
+        _end_session(cluster, id)
+    elif form is not None:
+        stream_rows(map(WorkerDocument.from_info, _read_workers(cluster)), form)
+    else:
+        rows = map(_to_row, _read_workers(cluster))
+        print_table(_HEADINGS, rows, right=("node", "jobs", "oldest", "running"))
+
+
+def _read_workers(cluster: ClusterClient) -> Iterator[WorkerInfo]:
+    from raftd.client.calls import workers as calls
+
+    after, has_more = NO_WORKER, True
+    while has_more:
+        page = cluster.client._call(calls.workers(after))
+        yield from page.workers
+        after, has_more = page.after, page.has_more
+
+
+def _end_session(cluster: ClusterClient, text: str) -> None:
+    from raftd.client.calls import workers as calls
+
+    try:
+        id = parse_worker_id(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--end") from None
+    if not cluster.client._call(calls.end_worker(id)):
+        raise CommandRefused(f"worker {text} does not exist, or its session has already ended")
+    click.echo(f"ended the session of worker {text}")
+
+
+def _to_row(worker: WorkerInfo) -> tuple[object, ...]:
+    return (
+        format_worker_id(worker.id),
+        printable(worker.name) or "-",
+        worker.user or "-",
+        worker.node or "-",
+        worker.state,
+        f"{worker.reserved:,}",
+        worker.jobs[0] if worker.jobs else "-",
+        "-" if worker.running_ms is None else format_span(worker.running_ms),
+        " ".join(worker.tubes),
+    )
