@@ -1,4 +1,4 @@
-"""What a node observes of a worker that is silent or disconnected (docs/guarantees.md)."""
+"""Test the rule for silent workers at the client listener (docs/guarantees.md)."""
 
 from __future__ import annotations
 

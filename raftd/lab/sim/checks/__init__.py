@@ -6,8 +6,8 @@ expensive, so they run less often.
 
 Read `records.py`, `by_index.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and
 `log_time.py` check consensus, and `states.py`, `compare.py`, `bodies.py`, `waits.py`,
-`failures.py`, `silence.py`, `comparison.py` and `access.py` check the queue. `final/` and
-`history.py` run at the end.
+`workers/`, `comparison.py` and `access.py` check the queue. `final/` and `history.py` run at the
+end.
 """
 
 from __future__ import annotations

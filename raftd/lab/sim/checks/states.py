@@ -17,7 +17,6 @@ from raftd.lab.sim.checks.access import check_access
 from raftd.lab.sim.checks.bodies import check_copies_kept, encode_reply, watch_moves
 from raftd.lab.sim.checks.compare import Description, describe_machine, describe_model, difference
 from raftd.lab.sim.checks.comparison import check_directory_kept
-from raftd.lab.sim.checks.failures import watch_failures
 from raftd.lab.sim.checks.limits import check_memory
 from raftd.lab.sim.checks.logs import init_from_snapshot
 from raftd.lab.sim.checks.records import (
@@ -25,8 +24,9 @@ from raftd.lab.sim.checks.records import (
     Violation,
     require,
 )
-from raftd.lab.sim.checks.silence import watch_silence
 from raftd.lab.sim.checks.steps import check_step
+from raftd.lab.sim.checks.workers.failures import watch_failures
+from raftd.lab.sim.checks.workers.silence import watch_silence
 from raftd.lab.sim.environment.disk import Disk
 from raftd.lab.sim.environment.process import Process
 from raftd.lab.sim.model.queue import Model

@@ -297,7 +297,7 @@ class SimSession:
         self._flush()
 
     def _resume(self) -> None:
-        """End a stall. Like a program, put a job before noticing what has happened meanwhile."""
+        """End a stall. Like a program, put a job before reading from the connection."""
         self._stalled_until_us = 0
         has_vanished = self._connection is not None and self._connection.has_vanished
         calls = len(self.calls)

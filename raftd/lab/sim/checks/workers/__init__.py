@@ -1,0 +1,6 @@
+"""Checks of the rules that decide when a worker loses a job, and at what cost.
+
+Each check observes the entries and job events of a state machine, and does not use the model.
+
+Read `silence.py` for the end of a reservation, and `failures.py` for its consequences.
+"""
