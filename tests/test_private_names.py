@@ -34,7 +34,6 @@ USED = [
     ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
     ("raftd.pki.handshake", "ssl:SSLObject", ("_sslobj",)),
     ("raftd.client.drivers.mailbox", "_thread:RLock", ("_is_owned",)),
-    ("raftd.work.loop.own_tasks", "asyncio:tasks", ("_unregister_task",)),
     (
         "raftd.web.http.site",
         "twisted.web.http:HTTPChannel",

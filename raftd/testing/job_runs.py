@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -11,8 +12,9 @@ import msgspec
 from raftd.client.blocking import Client, Job
 from raftd.client.calls.base import Call, T
 from raftd.client.verdicts import Bury, Retry, Snooze
+from raftd.errors import RaftdError
 from raftd.testing.fake_jobs import OUTCOMES
-from raftd.work.bridge import run_blocking
+from raftd.work.bridge import BridgedJob, run_blocking
 from raftd.work.options import is_async
 from raftd.work.outcome import Attempt, OutcomeName
 from raftd.work.reserving.burst import Burst
@@ -38,6 +40,17 @@ class _ObservedJob(Job):
     def _call(self, call: Call[T]) -> T:
         result = super()._call(call)
         self.outcome = OUTCOMES.get(type(call.operation), self.outcome)
+        return result
+
+
+class _ObservedAsyncJob(BridgedJob):
+    """The job of an `async def` function. It records the outcome in its `_ObservedJob`."""
+
+    _job: _ObservedJob
+
+    async def _call(self, call: Call[T]) -> T:
+        result = await super()._call(call)
+        self._job.outcome = OUTCOMES.get(type(call.operation), self._job.outcome)
         return result
 
 
@@ -72,7 +85,7 @@ async def run_async_jobs(
     runs: dict[int, JobRun] = {}
     with Client(url) as client:
         burst = Burst(client, [tube], trusts_others=False)
-        while (job := await burst.reserve()) is not None:
+        while (job := burst.reserve()) is not None:
             if job.id in runs:
                 burst.set_aside(job)  # closing the client releases it
             else:
@@ -84,11 +97,11 @@ async def run_async_jobs(
 async def _run_job(job: _ObservedJob, handler: Callable[[Any], Any], raise_errors: bool) -> JobRun:
     attempt = Attempt(job)
     if is_async(handler):
-        await attempt.call_bridged(handler)
+        await _call_in_task(attempt, handler, _ObservedAsyncJob(job))
     else:
         attempt.call(handler)
     attempt.conclude(retry_delay_s=0)
-    attempt.log_outcome(await attempt.commit(), with_traceback=False)
+    attempt.log_outcome(_commit(attempt), with_traceback=False)
     error = attempt.error
     is_stopped = isinstance(error, asyncio.CancelledError) and (job.lost or job.cancelled)
     is_expected = is_stopped or isinstance(error, Retry | Snooze | Bury)
@@ -98,5 +111,31 @@ async def _run_job(job: _ObservedJob, handler: Callable[[Any], Any], raise_error
         raise error
     if job.timed_out and attempt.outcome.name == "failed":
         error = TimeoutError(attempt.outcome.error)
-    outcome = job.outcome if attempt.was_finished_by_function else None
+    outcome = job.outcome if attempt.is_job_finished and attempt.error is None else None
     return JobRun(job.id, outcome or attempt.outcome.name, attempt.value, error)
+
+
+async def _call_in_task(attempt: Attempt, handler: Callable[[Any], Any], job: BridgedJob) -> None:
+    """Run `handler` in its own task, so that a cancellation that it causes spares the caller."""
+    try:
+        await asyncio.create_task(attempt.call_async(handler, job, Attempt.interrupt))
+    except asyncio.CancelledError:  # it arrived before or after the handler
+        if (caller := asyncio.current_task()) is not None and caller.cancelling():
+            raise
+
+
+def _commit(attempt: Attempt) -> RaftdError | None:
+    """Report the outcome. Return the error that has prevented its commit."""
+    try:
+        try:
+            attempt.report(wait=True)
+        except RaftdError as problem:
+            if attempt.needs_room(problem) or not attempt.drop_result(problem):
+                raise
+            attempt.job.delete()
+    except RaftdError as problem:
+        if attempt.needs_room(problem):
+            with suppress(RaftdError):
+                attempt.job.release()
+        return problem
+    return None

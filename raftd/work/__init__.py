@@ -1,8 +1,5 @@
 """Workers (`raftd work`), and the exceptions that a worker function raises to control its job.
 
-If the function returns, its job is completed. An exception that this module does not export
-counts as a failed attempt.
-
     >>> from raftd.work import Bury, Retry, Snooze
     >>> def deliver(job):
     ...     if job.attempts > 5:
@@ -11,6 +8,12 @@ counts as a failed attempt.
 
 A worker is an ordinary client: it subscribes to tubes, calls the function for each job, and reports
 the outcome. Attempts and delays are stored in the cluster, so a worker has no state to recover.
+
+A function can block, so nothing that keeps a job reserved or enforces a deadline shares its thread.
+The client's thread keeps the session. The *control thread* (`control.py`, `worker.py`) handles
+deadlines, signals and the log, and never waits for the cluster. `runners/` calls the functions:
+ordinary ones in threads, and `async def` functions and commands (`commands/`) in an event loop. A
+runner sends an outcome itself, before the next function can block or crash the process.
 
 Invariants:
 
@@ -21,12 +24,9 @@ Invariants:
 - A return value that cannot be stored does not fail the job.
 - Only a stopping worker releases unfinished jobs without counting a failed attempt.
 
-Read `options.py` and `outcome.py`, then `thread_worker.py` or `async_worker.py`, which run ordinary
-and `async def` functions, and `stuck_calls.py` for functions that do not return. `loop/` runs the
-event loop of a worker. `commands/` runs a program for each job. `supervisor.py`
-supervises worker processes (`child_process.py`), and `heartbeat.py` detects frozen ones;
-`signals.py` and `recycling.py` stop them. `reserving/` decides how many jobs to prefetch, and when
-a burst ends. `startup/` starts a worker from a command line.
+Read `outcome.py` for one attempt, `lifecycle.py` for its states, and then the modules above.
+`reserving/` supplies the jobs, and `stuck_calls.py` tracks functions that do not return. `startup/`
+starts a worker, usually under `supervisor.py`, which replaces frozen processes (`heartbeat.py`).
 """
 
 from __future__ import annotations

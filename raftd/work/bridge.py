@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from inspect import isawaitable
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.client.blocking import Job
 from raftd.client.calls.base import Call
+from raftd.client.core.reservations import notify
 from raftd.errors import RaftdError
 
 T = TypeVar("T")
-
-
-async def resolve(result: Any) -> Any:
-    """Return the result of a call to either client, so that one coroutine can use both."""
-    return await result if isawaitable(result) else result
 
 
 def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -36,22 +34,54 @@ class BridgedJob(AsyncJob):
         # The clients differ only in the methods below.
         super().__init__(cast(AsyncClient, job._client), job._reservation)
         self._job = job
-        self._loop = asyncio.get_running_loop()
+        self._notify = partial(_notify_in_loop, asyncio.get_running_loop())
+        # The callbacks of an event run in one step of the loop, as with an AsyncClient.
+        self._on_lost: list[Callable[..., object]] = []
+        self._on_cancelled: list[Callable[..., object]] = []
+        job.on_lost(partial(self._notify, self._on_lost))
+        job.on_cancelled(partial(self._notify, self._on_cancelled))
 
     def on_lost(self, call: Callable[[], object]) -> None:
-        self._job.on_lost(lambda: self._call_in_loop(call))
+        if self.lost:
+            call()
+        else:
+            self._on_lost.append(call)
 
     when_lost = on_lost
 
     def on_cancelled(self, call: Callable[[], object]) -> None:
-        self._job.on_cancelled(lambda: self._call_in_loop(call))
+        if self.cancelled:
+            call()
+        else:
+            self._on_cancelled.append(call)
 
     def on_finished(self, call: Callable[[RaftdError | None], object]) -> None:
-        self._job.on_finished(lambda error: self._call_in_loop(lambda: call(error)))
-
-    def _call_in_loop(self, call: Callable[[], object]) -> None:
-        if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(call)
+        self._job.on_finished(partial(self._notify, [call]))
 
     async def _call(self, call: Call[T]) -> T:
-        return await asyncio.to_thread(self._job._call, call)
+        client = self._job._client
+        if call.is_background:
+            return client._call(call)
+        reply: Future[object] = Future()
+        reply.set_running_or_notify_cancel()  # so that it receives a late reply as well
+        client._submit(call, done := reply.set_result)
+        try:
+            return call.parse(await asyncio.wrap_future(reply))
+        except asyncio.CancelledError:
+            reply.add_done_callback(
+                lambda _: client._invoke(client._discard_reply, call, reply.result())
+            )
+            client._invoke(client.core.cancel_call, done)
+            call.interrupted()
+            raise
+
+
+def _notify_in_loop(
+    loop: asyncio.AbstractEventLoop, calls: list[Callable[..., object]], *arguments: object
+) -> None:
+    def notify_all() -> None:
+        for call in calls:
+            notify(call, *arguments)
+
+    with suppress(RuntimeError):  # the loop is closed
+        loop.call_soon_threadsafe(notify_all)

@@ -8,17 +8,20 @@ import os
 import select
 import signal
 import sys
+import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
+from raftd.client import Client
 from raftd.common.exit_signals import STOP_SIGNALS
 from raftd.work.commands.guard import Guard
+from raftd.work.control import start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import EXIT_TIMEOUT_S, exit_later, exit_now
-from raftd.work.signals import request_stop, start_background_thread
+from raftd.work.signals import request_stop
 
 #: The signal that makes a process print the stacks of its threads and die, even without the GIL.
 DUMP_SIGNAL = signal.SIGVTALRM
@@ -57,19 +60,21 @@ class ChildProcess:
         if not self._is_single:
             _signal_at_death_of_parent(0)
         self.heartbeat.functions_loaded()
-        start_background_thread(self._serve_supervisor)
+        start_daemon(self._serve_supervisor)
+
+    def send_heartbeats(self, client: Client) -> NoReturn:
+        while True:
+            with client._lock:  # a job's callback that blocks the client also freezes the process
+                self.heartbeat.beat()
+            time.sleep(_BEAT_INTERVAL_S)
 
     def _serve_supervisor(self) -> None:
-        """Send heartbeats, and deliver stop requests until the supervisor exits."""
+        """Deliver stop requests until the supervisor exits. With gevent, only `select` yields."""
         is_repeated = False
-        while True:
-            self.heartbeat.beat()
-            if select.select([self._pipe], [], [], _BEAT_INTERVAL_S)[0]:
-                if not os.read(self._pipe, 1):
-                    request_stop(is_repeated=False)
-                    return
-                request_stop(is_repeated)
-                is_repeated = True
+        while select.select([self._pipe], [], []) and os.read(self._pipe, 1):
+            request_stop(is_repeated)
+            is_repeated = True
+        request_stop(is_repeated=False)
 
 
 def run_child(run: Callable[[ChildProcess], int], child: ChildProcess) -> NoReturn:

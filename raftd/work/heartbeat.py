@@ -7,7 +7,6 @@ a time limit nor report the problem. Each call is therefore recorded before it b
 from __future__ import annotations
 
 import mmap
-import time
 from math import inf
 from struct import Struct
 
@@ -15,8 +14,8 @@ from raftd.work.outcome import Attempt
 
 #: Seconds without a heartbeat after which a process counts as frozen.
 _FROZEN_S = 3.0
-#: Seconds for which a process may be frozen if its jobs have no time limit. With default settings,
-#: the cluster has ended its session by then.
+#: Seconds for which a process may be frozen if its jobs have no time limit. With the default time
+#: to run, their reservations have expired by then.
 _MAX_FROZEN_S = 60.0
 #: Offsets of the flags, and of the number of slots.
 _BEAT, _HAS_LOADED, _HAS_RUN_JOBS, _IS_RETIRING, _SLOTS = range(5)
@@ -57,13 +56,14 @@ class Heartbeat:
         """Ask the supervisor to replace this process."""
         self._memory[_IS_RETIRING] = True
 
-    def call_started(self, attempt: Attempt) -> None:
-        job, offset = attempt.job, self._free_offsets.pop()
-        self._offsets[attempt] = offset
-        _CALL.pack_into(self._memory, offset, job.id, time.monotonic() + (job.time_limit or inf))
+    def record_call(self, attempt: Attempt) -> None:
+        """Add a call, or update it with the end of its time limit."""
+        if attempt not in self._offsets:
+            self._offsets[attempt] = self._free_offsets.pop()
+        _CALL.pack_into(self._memory, self._offsets[attempt], attempt.job.id, attempt.limit_s)
         self._memory[_HAS_RUN_JOBS] = True
 
-    def call_ended(self, attempt: Attempt) -> None:
+    def remove_call(self, attempt: Attempt) -> None:
         """Remove a call that has returned or was abandoned."""
         offset = self._offsets.pop(attempt)
         _CALL.pack_into(self._memory, offset, 0, 0)
@@ -116,11 +116,13 @@ class FreezeDetector:
         problem = f"has not responded for {self._silent_s:.0f} s"
         if calls:
             problem += f" while running job {', '.join(map(str, sorted(calls)))}"
-        end_s, job = min(((end_s, job) for job, end_s in calls.items()), default=(inf, 0))
+        # A process sends no heartbeats during its imports, however long they take.
+        is_hopeless = self._heartbeat.has_run_jobs and self._silent_s >= _MAX_FROZEN_S
+        # Any of the functions can hold the GIL, so the latest limit applies at first.
+        limits = [(end_s, job) for job, end_s in calls.items() if end_s < inf]
+        end_s, job = (min if is_hopeless else max)(limits, default=(inf, 0))
         if now_s >= end_s + self._stop_timeout_s:
             return f"{problem}, and job {job} has exceeded its time limit"
         if now_s >= grace_end_s:
             return f"{problem}, and the grace period has ended"
-        # A process sends no heartbeats during its imports, however long they take.
-        is_hopeless = self._heartbeat.has_run_jobs and self._silent_s >= _MAX_FROZEN_S
         return problem if is_hopeless and end_s == inf else ""

@@ -1,4 +1,4 @@
-"""Options and helpers shared by all workers."""
+"""The options of a worker, and helpers for all its parts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from inspect import iscoroutinefunction
 from typing import Any, NoReturn
 
@@ -22,6 +22,8 @@ EXIT_TIMEOUT_S = 10.0
 
 #: A function that processes a `Job`, or an `async def` function that processes an `AsyncJob`.
 JobFunction = Callable[[Any], Any]
+#: The function of each tube.
+Functions = Mapping[str, JobFunction]
 
 
 class WorkOptions(msgspec.Struct, frozen=True):
@@ -49,15 +51,6 @@ class WorkOptions(msgspec.Struct, frozen=True):
     name: str
     max_jobs: int | None
     max_memory_mib: int | None
-
-    def log_start(self) -> None:
-        log.info(
-            "running jobs from %s, up to %d at a time", ", ".join(self.tubes), self.concurrency
-        )
-
-    def log_stop(self, running: int) -> None:
-        if running:
-            log.warning("stopping: waiting up to %g s for %d running jobs", self.grace_s, running)
 
 
 def is_async(function: JobFunction) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager, suppress
@@ -14,18 +15,19 @@ from typing import Any, Literal
 import msgspec
 
 from raftd.client.asynchronous import AsyncJob
+from raftd.client.blocking import Job
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt
 from raftd.client.calls import arguments
 from raftd.client.calls.jobs import choose_release_delay_ms
 from raftd.client.calls.puts import mark_puts
 from raftd.client.calls.tracing import ProcessSpan
 from raftd.client.calls.workflows import FAILED_STEP
-from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, Refused, ResultGone, describe_error
+from raftd.client.core.reservations import lost_reservation
+from raftd.client.errors import NO_ROOM_ERRORS, Refused, ResultGone, describe_error
 from raftd.client.retry import Retry as Backoff
 from raftd.client.verdicts import Bury, DeadLetter, Retry, Snooze, limit_delay_s
 from raftd.common.reporting import printable
 from raftd.errors import RaftdError
-from raftd.work.bridge import BridgedJob, resolve
 from raftd.work.options import JobFunction, log
 from raftd.work.tracebacks import remove_own_frames
 
@@ -40,6 +42,7 @@ _DELETE_BACKOFF = Backoff(initial_s=0.2, longest_s=5.0)
 _FIRST_RETRY_DELAY_S = 1.0
 _MAX_RETRY_DELAY_S = 300.0
 _QUICK_RETRIES = 3
+_HUNG_LOOP = "the function has blocked the event loop for too long"
 
 
 class CommandFailed(Exception):
@@ -68,7 +71,7 @@ class AttemptOutcome(msgspec.Struct, frozen=True):
 class FunctionAttempt(TaskAttempt):
     """The value of `current_attempt` in the function for `job`, and in the tasks that it starts."""
 
-    def __init__(self, job: Any) -> None:
+    def __init__(self, job: Job) -> None:
         super().__init__()
         self.job = job
 
@@ -78,40 +81,46 @@ class FunctionAttempt(TaskAttempt):
 
 
 class Attempt:
-    """A single execution of the worker function for a Job or an AsyncJob.
+    """A single execution of the worker function. `on_limit` runs when its time limit starts.
 
-    Run `call` or `call_async`, then `conclude`, `report` and `log_outcome`.
+    Run `call` or `call_async`, then `conclude` or `give_up`, and then `report` and `log_outcome`.
     """
 
-    def __init__(self, job: Any) -> None:
+    def __init__(self, job: Job, on_limit: Callable[[Attempt], None] = lambda _: None) -> None:
         self.job = job
+        self._on_limit = on_limit
         #: The function's return value, or its exception.
         self.value: object = None
         self.error: BaseException | None = None
         self.outcome = AttemptOutcome("failed")
         #: The task of an `async def` function, while that function runs.
         self.task: asyncio.Task[Any] | None = None
-        self._started_s = time.monotonic()
+        #: The thread of an ordinary function.
+        self.thread: threading.Thread | None = None
+        self._began_s: float | None = None
         self._ended_s: float | None = None
-        self._limit_s = inf
+        #: The time at which the time limit expires, once the function has begun.
+        self.limit_s = inf
+        #: Whether the job is released because the worker has interrupted the attempt.
+        self.is_given_up = False
         self._result = b""
         #: Why the return value is not stored.
         self._result_problem: BaseException | None = None
-        self.was_finished_by_function = False
         #: Whether the function has finished the job, even if it has raised an exception since.
-        self._is_job_finished = False
+        self.is_job_finished = False
         #: Number of deletes that were rejected because there was no room for the result.
-        self._rejections = 0
+        self.rejections = 0
 
     @property
     def duration_s(self) -> float:
         """The time for which the function has run."""
-        return (self._ended_s or time.monotonic()) - self._started_s
+        ended_s = self._ended_s or time.monotonic()
+        return ended_s - (self._began_s or ended_s)
 
     @property
     def is_overdue(self) -> bool:
         """Whether the time limit has passed according to the worker's clock."""
-        return time.monotonic() > self._limit_s
+        return time.monotonic() > self.limit_s
 
     @property
     def stop_reason(self) -> str:
@@ -126,13 +135,16 @@ class Attempt:
 
     @contextmanager
     def _function_context(self) -> Iterator[None]:
-        """Start the time limit, and record the block's exception at once.
+        """Start the clock, and record the block's exception at once.
 
         The limit must not start earlier, because another function can block the event loop.
         contextlib cannot re-raise an exception that is a frozen dataclass.
         """
-        self._limit_s = time.monotonic() + (self.job.time_limit or inf)
-        self.job.start()
+        self._began_s = time.monotonic()
+        if time_limit_s := self.job.time_limit:
+            self.limit_s = self._began_s + time_limit_s
+            self._on_limit(self)
+            self.job.start()
         previous = current_attempt.set(FunctionAttempt(self.job))
         with mark_puts(as_follow_ups=True):
             try:
@@ -144,49 +156,35 @@ class Attempt:
     async def call_async(
         self, function: JobFunction, job: AsyncJob, on_stop: Callable[[Attempt], None]
     ) -> None:
-        """Await `function(job)`. Call `on_stop` if the job is lost or cancelled in the meantime.
-
-        The function has a task of its own, so a cancellation that it causes never reaches the
-        caller. Cancelling the caller cancels the function.
-        """
+        """Await `function(job)` in this task. Call `on_stop` if the job is lost or cancelled."""
         running: Attempt | None = self
-        has_begun = False
 
         def stop() -> None:
             if running is not None:
                 on_stop(running)
 
-        async def call() -> None:
-            nonlocal running, has_begun
-            has_begun = True
-            # The context cannot be restored if the garbage collector closes an abandoned task.
-            with suppress(ValueError), self._function_context():
-                job.on_lost(stop)
-                job.on_cancelled(stop)
-                if job.lost or job.cancelled:
-                    await asyncio.sleep(0)  # receive the cancellation before the function begins
-                with ProcessSpan(job):
-                    value = await function(job)
-                    self.value = _check_value(value) if isinstance(value, Coroutine) else value
-            running = None  # the job's callbacks must not keep a reference cycle
+        self.task = asyncio.current_task()
+        # The context cannot be restored if the garbage collector closes an abandoned task.
+        with suppress(ValueError), self._function_context():
+            job.on_lost(stop)
+            job.on_cancelled(stop)
+            if job.lost or job.cancelled:
+                await asyncio.sleep(0)  # receive the cancellation before the function begins
+            with ProcessSpan(job):
+                value = await function(job)
+                self.value = _check_value(value) if isinstance(value, Coroutine) else value
+        running = self.task = None  # the job's callbacks must not keep a reference cycle
 
-        self.task = asyncio.create_task(call())
-        try:
-            await self.task
-        except asyncio.CancelledError as error:  # it arrived before or after the function
-            if not has_begun:
-                self.error = remove_own_frames(error)
-        finally:
-            self.task = None
-
-    async def call_bridged(self, function: JobFunction) -> None:
-        """Run `call_async` for a job of the blocking client, and cancel it when the job stops."""
-        await self.call_async(function, BridgedJob(self.job), Attempt.interrupt)
-
-    def interrupt(self) -> None:
-        """Cancel the `async def` function if it is still running."""
+    def interrupt(self, message: str | None = None) -> None:
+        """Cancel the `async def` function if it is still running. Call this in its event loop."""
         if self.task is not None:
-            self.task.cancel()
+            self.task.cancel(message)
+
+    def give_up(self) -> None:
+        """Make the outcome a release, which does not count as a failed attempt."""
+        self._ended_s, self.is_given_up = time.monotonic(), True
+        self.is_job_finished = not self.job.is_held and not self.job.lost
+        self.outcome = AttemptOutcome("snoozed")
 
     def conclude(self, retry_delay_s: float | None, has_returned: bool = True) -> None:
         """Determine the outcome.
@@ -198,14 +196,15 @@ class Attempt:
         if retry_delay_s is None:
             retry_delay_s = _choose_retry_delay_s(job.attempts + 1)
         is_success = has_returned and self.error is None
-        self._is_job_finished = not job.is_held and not job.lost
-        if self.error is None and self._is_job_finished:
-            self.was_finished_by_function = True
+        self.is_job_finished = not job.is_held and not job.lost
+        if self.error is None and self.is_job_finished:
             self.outcome = AttemptOutcome("done")
         elif job.cancelled and (job.timed_out or not is_success):
             self.outcome = AttemptOutcome("cancelled")
-        elif job.timed_out or not has_returned:
+        elif job.timed_out or (not has_returned and self.is_overdue):
             self._time_limit_exceeded()
+        elif not has_returned:
+            self.outcome = AttemptOutcome("failed", _HUNG_LOOP, retry_delay_s, unless_backoff=True)
         elif self.error is None and job._reservation.needs_successors and job.is_held:
             self.outcome = AttemptOutcome("failed", FAILED_STEP, retry_delay_s, unless_backoff=True)
         else:
@@ -228,35 +227,30 @@ class Attempt:
         except Exception as problem:  # encoding can run application code
             self._result_problem = problem
 
-    def report(self, wait: bool) -> Any:
-        """Report the outcome to the cluster, unless the job is no longer reserved.
-
-        For an AsyncJob, return the awaitable request, or None if there is nothing to report. Raises
-        RaftdError.
-        """
+    def report(self, wait: bool) -> None:
+        """Report the outcome, unless the function has finished the job. Raises RaftdError."""
         job, outcome = self.job, self.outcome
+        if job.lost:
+            raise lost_reservation(job._reservation)
         if not job.is_held:
-            if job.lost:
-                raise LostReservation(
-                    "the reservation has expired; another worker may have reserved the job"
-                )
-            return None
+            return
         match outcome.name:
             case "done":
-                return job.delete(self._result, wait=wait)
+                job.delete(self._result, wait=wait)
             case "snoozed" | "cancelled":  # the cluster removes a cancelled job on its release
-                return job.release(outcome.delay_s, wait=wait)
+                job.release(outcome.delay_s, wait=wait)
             case "dead-lettered":
-                return job.dead_letter(outcome.error, traceback=self._traceback, wait=wait)
+                job.dead_letter(outcome.error, traceback=self._traceback, wait=wait)
             case "buried":
-                return job.bury(outcome.error, traceback=self._traceback, wait=wait)
-        return job.fail(
-            outcome.error,
-            outcome.delay_s,
-            unless_backoff=outcome.unless_backoff,
-            traceback=self._traceback,
-            wait=wait,
-        )
+                job.bury(outcome.error, traceback=self._traceback, wait=wait)
+            case "failed":
+                job.fail(
+                    outcome.error,
+                    outcome.delay_s,
+                    unless_backoff=outcome.unless_backoff,
+                    traceback=self._traceback,
+                    wait=wait,
+                )
 
     @property
     def _traceback(self) -> str:
@@ -270,10 +264,10 @@ class Attempt:
 
     def delete_rejected(self, problem: RaftdError) -> float:
         """Log the first rejection of the result. Return the seconds until the next `report`."""
-        if not self._rejections:
+        if not self.rejections:
             self.warn("waiting for room for the result", problem)
-        self._rejections += 1
-        return _DELETE_BACKOFF.wait_s(self._rejections, SystemRandom())
+        self.rejections += 1
+        return _DELETE_BACKOFF.wait_s(self.rejections, SystemRandom())
 
     def drop_result(self, problem: RaftdError | None) -> bool:
         """Return whether the cluster has rejected the result. If so, delete the job without it."""
@@ -282,42 +276,15 @@ class Attempt:
         self._result, self._result_problem = b"", problem
         return True
 
-    async def commit(self, waits_for_room: bool = False) -> RaftdError | None:
-        """Report the outcome, and wait for its commit. Return the error that prevented it.
-
-        If the result does not fit, repeat the report if `waits_for_room` is true, and otherwise
-        release the job.
-        """
-        while (problem := await self._try_report()) is not None:
-            if self.needs_room(problem):
-                if not waits_for_room:
-                    with suppress(RaftdError):
-                        await resolve(self.job.release())
-                    break
-                await asyncio.sleep(self.delete_rejected(problem))
-            elif self.drop_result(problem):
-                try:
-                    await resolve(self.job.delete())
-                except RaftdError as error:
-                    return error
-                return None
-            else:
-                break
-        return problem
-
-    async def _try_report(self) -> RaftdError | None:
-        try:
-            await resolve(self.report(wait=True))
-        except RaftdError as problem:
-            return problem
-        return None
-
     def log_outcome(self, problem: RaftdError | None, with_traceback: bool) -> bool:
         """Log the committed outcome, or the `problem` that prevented it from being committed.
 
         Return whether the cluster has counted a failed attempt.
         """
         job = self.job
+        if self.is_given_up:
+            self.log_interruption(is_released=problem is None)
+            return False
         if job.timed_out and not job.cancelled:  # the limit can expire before the commit
             self._time_limit_exceeded()
         name, detail = self.outcome.name, self.outcome.error
@@ -330,17 +297,24 @@ class Attempt:
             level = logging.INFO if job.tube in _warned_tubes else logging.WARNING
             _warned_tubes.add(job.tube)
         if log.isEnabledFor(level):
-            event = "finished by the function" if self.was_finished_by_function else name
+            event = "finished by the function" if self.is_job_finished and name == "done" else name
             traceback = self.error if with_traceback and name == "failed" else None
             log.log(level, self.describe(event, detail), exc_info=traceback)
-        return name == "failed" and not (job.cancelled or self._is_job_finished)
+        return name == "failed" and not (job.cancelled or self.is_job_finished)
+
+    def log_interruption(self, is_released: bool) -> None:
+        """Log an attempt that has no outcome."""
+        if self.job.lost:
+            self.warn("cancelled because the reservation has expired")
+        elif self.is_job_finished:
+            self.warn("interrupted after the function had finished the job")
+        elif is_released:
+            self.warn("released because the worker is stopping")
+        else:
+            self.warn("interrupted, but not released, so the attempt may count as failed")
 
     def warn(self, event: str, detail: BaseException | str = "") -> None:
         log.warning(self.describe(event, detail))
-
-    def describe_stuck(self, timeout_s: float) -> str:
-        detail = f"the function was still running {timeout_s:g} s after {self.stop_reason}"
-        return self.describe("abandoned", detail)
 
     def describe(self, event: str, detail: BaseException | str = "") -> str:
         """Return a log message about the job."""
@@ -370,7 +344,7 @@ def _choose_retry_delay_s(failures: int) -> float:
 
 
 def _determine_outcome(
-    error: BaseException | None, retry_delay_s: float, job: Any
+    error: BaseException | None, retry_delay_s: float, job: Job
 ) -> AttemptOutcome:
     """Return a job's outcome. `error` is the exception that its function raised, if any."""
     match error:

@@ -18,10 +18,10 @@ _COPY_S = 0.1
 
 _registered: list[int] = []
 _fork_state = threading.local()
-#: Handles the stop requests of a supervised process. None in a standalone worker.
+#: Handles the stop requests of a supervised process.
 _on_stop_request: Callable[[int], object] | None = None
-#: Reports a stop signal of a supervised process to the supervisor.
-_retire: Callable[[], object] | None = None
+#: Handles the stop signals of a supervised process.
+_on_signal: Callable[[int], object] | None = None
 #: Acquired by the first stop request.
 _first_request = threading.Lock()
 
@@ -32,11 +32,8 @@ def handle_stop_signals(on_signal: Callable[[int], object]) -> None:
     `on_signal` must be thread-safe. Forked child processes use the default signal handlers.
     """
     global _on_stop_request
-    if _on_stop_request is None:
-        _handle(on_signal)
-    else:
-        _handle(_signal_received)  # the application's import may have replaced the handlers
-        _on_stop_request = on_signal
+    _handle(_on_signal or on_signal)  # the application's import may have replaced the handlers
+    _on_stop_request = on_signal
 
 
 def accept_stop_requests(on_signal: Callable[[], object]) -> None:
@@ -45,36 +42,14 @@ def accept_stop_requests(on_signal: Callable[[], object]) -> None:
     A supervised process calls this before `handle_stop_signals`. systemd sends SIGTERM to both the
     supervisor and its workers, which must not count the supervisor's request as a second signal.
     """
-    global _on_stop_request, _retire
-    _on_stop_request, _retire = _exit_immediately, on_signal
-    _handle(_signal_received)
+    global _on_stop_request, _on_signal
 
+    def signal_received(number: int) -> None:
+        on_signal()
+        request_stop(is_repeated=False)
 
-def _signal_received(number: int) -> None:
-    assert _retire is not None
-    _retire()
-    request_stop(is_repeated=False)
-
-
-def start_background_thread(target: Callable[[], object]) -> None:
-    """Start a thread that blocks stop signals, so that they interrupt a blocked main thread.
-
-    The thread inherits the mask. It must not set the mask itself: with gevent, it is a greenlet of
-    the main thread.
-    """
-    thread = threading.Thread(target=target, daemon=True)
-    if not hasattr(signal, "pthread_sigmask"):  # Windows has no signal masks
-        thread.start()
-        return
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-    try:
-        thread.start()
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-
-def _exit_immediately(number: int) -> None:
-    os._exit(0)
+    _on_stop_request, _on_signal = lambda number: os._exit(0), signal_received
+    _handle(signal_received)
 
 
 def request_stop(is_repeated: bool) -> None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from itertools import dropwhile
+from collections.abc import Callable
+from itertools import takewhile
 from traceback import StackSummary, walk_stack
 from types import FrameType
 from typing import Any
 
 from raftd.work.options import log
+from raftd.work.outcome import Attempt
 from raftd.work.tracebacks import is_own_frame
 
 #: Number of stuck threads and tasks at which the process stops, to free their resources.
@@ -26,39 +27,44 @@ _Runner = threading.Thread | asyncio.Task[Any]
 class AbandonedCalls:
     """The threads and tasks that a worker has replaced."""
 
-    def __init__(self) -> None:
+    def __init__(self, stop_timeout_s: float) -> None:
+        self._detail = f"the function was still running {stop_timeout_s:g} s after"
         #: For each thread or task, a function that returns whether it is still stuck.
         self._checks: dict[_Runner, Callable[[], bool]] = {}
-        #: Whether `MAX_ABANDONED` of them were running at the same time.
-        self.is_full = False
+        #: Whether `MAX_ABANDONED` of them were running at the same time, or one has hung the loop.
+        self.needs_restart = False
 
     @property
     def is_any_stuck(self) -> bool:
         return any(is_stuck() for is_stuck in self._checks.values())
 
-    def add(self, runner: _Runner, description: str, is_stuck: Callable[[], bool]) -> None:
-        """Log `description` with the stack of `runner`."""
+    def add(self, attempt: Attempt, runner: _Runner, is_stuck: Callable[[], bool]) -> None:
+        """Log an attempt with the stack of its `runner`."""
+        description = attempt.describe("abandoned", f"{self._detail} {attempt.stop_reason}")
         log.warning("%s\n%s", description, format_stack(runner))
         self._checks = {other: check for other, check in self._checks.items() if check()}
         self._checks[runner] = is_stuck
-        if len(self._checks) >= MAX_ABANDONED and not self.is_full:
-            self.is_full = True
+        if len(self._checks) >= MAX_ABANDONED and not self.needs_restart:
+            self.needs_restart = True
             log.error("%d functions have not returned; %s", MAX_ABANDONED, RESTART_ADVICE)
+
+
+def list_frames(runner: _Runner) -> list[FrameType]:
+    """Return the frames of a thread or task, the innermost first."""
+    if isinstance(runner, threading.Thread):
+        innermost = sys._current_frames().get(runner.ident or 0)
+        return [frame for frame, _ in walk_stack(innermost)] if innermost else []
+    frames: list[FrameType] = []
+    coroutine: Any = runner.get_coro()
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        frames.insert(0, frame)
+        coroutine = coroutine.cr_await
+    return frames
 
 
 def format_stack(runner: _Runner) -> str:
     """Return the stack of a thread or task, from the worker function onwards."""
-    if isinstance(runner, threading.Thread):
-        innermost = sys._current_frames().get(runner.ident or 0)
-        frames = [frame for frame, _ in walk_stack(innermost)][::-1] if innermost else []
-    else:
-        frames = list(_walk_coroutine(runner.get_coro()))
-    shown = list(dropwhile(is_own_frame, dropwhile(lambda frame: not is_own_frame(frame), frames)))
-    stack = StackSummary.extract((frame, frame.f_lineno) for frame in shown or frames)
+    frames = list_frames(runner)
+    shown = list(takewhile(lambda frame: not is_own_frame(frame), frames)) or frames
+    stack = StackSummary.extract((frame, frame.f_lineno) for frame in reversed(shown))
     return "".join(["Stack (most recent call last):\n", *stack.format()]).rstrip()
-
-
-def _walk_coroutine(coroutine: Any) -> Iterator[FrameType]:
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        yield frame
-        coroutine = coroutine.cr_await

@@ -41,7 +41,7 @@ class Worker(NamedTuple):
     imports: str  # the modules that its fork server imports
 
 
-_WORK = "raftd.cli.main raftd.work.thread_worker raftd.work.async_worker raftd.work.supervisor"
+_WORK = "raftd.cli.main raftd.work.worker raftd.work.commands.runner raftd.work.supervisor"
 _LOOPS = "raftd.client.asynchronous raftd.client.deferred raftd.work twisted.internet.epollreactor"
 _CELERY = (
     "celery.bin.celery celery.apps.worker celery.worker.consumer celery.worker.strategy "

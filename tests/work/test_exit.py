@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftd.work import async_worker, options
+from raftd.work import options, worker
 from raftd.work.startup import launch
 
 
@@ -22,15 +22,15 @@ def test_exit_is_limited_before_the_loop_waits_for_remaining_tasks(monkeypatch):
         finally:
             events.append("loop is closing")
 
-    async def run(functions):
-        background.append(asyncio.create_task(linger()))
-        await asyncio.sleep(0)
-        return 0
+    def create_worker(options, functions, heartbeat, loop):
+        background.append(loop.create_task(linger()))
+        return Mock(run=lambda: 0, has_stuck_calls=False)
 
-    monkeypatch.setattr(async_worker, "Tasks", lambda *_: Mock(run=run, has_stuck_calls=False))
-    monkeypatch.setattr(launch, "logging", Mock())
+    monkeypatch.setattr(worker, "JobWorker", create_worker)
+    monkeypatch.setattr(launch, "_set_up_log", Mock())
+    monkeypatch.setattr(sys, "path", sys.path.copy())
     monkeypatch.setattr(launch, "exit_later", lambda *arguments: events.append(arguments))
-    assert launch._run(Mock(), {}, None, child=Mock()) == 0
+    assert launch._run(Mock(), {"a": "asyncio:sleep"}, None, child=Mock()) == 0
     assert events == [(10, 0), "loop is closing"]
 
 

@@ -200,7 +200,7 @@ def test_command_starts_although_the_policy_cannot_be_read(monkeypatch):
     async def run(self, job, tree, has_output):
         raise InterruptedError(f"started with output: {has_output}")
 
-    monkeypatch.setattr(runner, "read_policy", lambda client, tube: asyncio.Event().wait())
+    monkeypatch.setattr(runner, "request_policy", Mock())
     monkeypatch.setattr(runner, "_POLICY_TIMEOUT_S", 0, raising=False)
     monkeypatch.setattr(runner.CommandRunner, "_run", run)
     monkeypatch.setattr(runner.Guard, "command_started", Mock())

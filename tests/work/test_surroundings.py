@@ -17,8 +17,8 @@ from raftd.client.calls import arguments
 from raftd.testing import make_async_job, make_job
 from raftd.work import signals, supervisor
 from raftd.work.commands.runner import CommandRunner
-from raftd.work.loop.executor import AttemptExecutor
 from raftd.work.outcome import Attempt
+from raftd.work.runners.executor import AttemptExecutor
 from raftd.work.startup import launch
 from raftd.work.tracebacks import sanitize_traceback
 

@@ -513,6 +513,29 @@ def test_job_is_not_logged_as_done_before_its_deletion_is_committed(tmp_path, wo
         assert ": done" not in log
 
 
+@pytest.mark.load
+def test_stop_in_an_outage_logs_each_attempt_by_its_state(tmp_path, workers):
+    other = f"{workers.tube}.other"
+    with LocalCluster(tmp_path, 1) as cluster:
+        cluster.leader()
+        workers.url = url(cluster)
+        with Client(url(cluster)) as queue:
+            ordinary = queue.put_many(workers.tube, ["wait a", "wait forever"])
+            coroutines = queue.put_many(other, ["wait a", "wait forever"])
+        process = workers.start("tasks:work", f"{other}=tasks:work_async", "-j4", "--grace", "0.2")
+        workers.wait_for("begun wait a", times=2)
+        workers.wait_for("begun wait forever", times=2)
+        cluster.kill(1)
+        workers.note("go a")
+        workers.wait_for("done wait a", times=2)
+        status, log = workers.stop(process)
+    assert status == 1
+    for tube, (done, running) in {workers.tube: ordinary, other: coroutines}.items():
+        assert f"job {done} in tube {tube}: not reported to the cluster as done, so the job" in log
+        assert f"job {running} in tube {tube}: interrupted, but not released, so the attempt" in log
+    assert "released because" not in log
+
+
 def test_module_can_set_url_in_environment(workers, queue, cluster, monkeypatch):
     monkeypatch.setenv("RAFTD_URL", f"raftd://127.0.0.1:{free_ports(1)[0]}")
     (workers.directory / "tasks.py").write_text(

@@ -9,7 +9,6 @@ import pytest
 
 from raftd.client import Successor, TubeFull
 from raftd.testing import run_jobs
-from raftd.work.bridge import run_blocking
 from raftd.work.reserving.burst import DependentJobs
 
 
@@ -45,7 +44,7 @@ def test_burst_waits_for_children_in_another_tube(queue, workers):
 
 
 def is_expected(queue, tube):
-    return bool(run_blocking(DependentJobs(queue, [tube], trusts_others=True).find_expected()))
+    return bool(DependentJobs(queue, [tube], trusts_others=True).find_expected())
 
 
 @pytest.mark.parametrize("stop", [lambda job: job.dead_letter(), lambda job: job.fail(delay=600)])

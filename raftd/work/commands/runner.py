@@ -9,13 +9,14 @@ import re
 import signal
 import sys
 from asyncio.subprocess import PIPE
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import cast
 
 from msgspec.structs import asdict
 
-from raftd.client.asynchronous import AsyncJob
-from raftd.client.brokers.policy_reader import read_policy
+from raftd.client import AsyncJob, PolicyDocument
+from raftd.client.brokers.policy_reader import request_policy
 from raftd.client.calls.tracing import current_headers
 from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
 from raftd.work.commands.guard import Guard
@@ -37,7 +38,7 @@ _STDOUT = 1
 
 
 class CommandRunner:
-    """A function for `Tasks` that runs the command `argv`, and returns its standard output."""
+    """A worker function that runs the command `argv`, and returns its standard output."""
 
     def __init__(self, argv: list[str]) -> None:
         self._argv = argv
@@ -46,10 +47,10 @@ class CommandRunner:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
     async def __call__(self, job: AsyncJob) -> bytes | None:
-        policy = None
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_POLICY_TIMEOUT_S):
-                policy = await read_policy(job._client, job.tube)
+        reply: Future[PolicyDocument | None] = Future()
+        request_policy(job._client, job.tube, reply.set_result)
+        await asyncio.wait([asyncio.wrap_future(reply)], timeout=_POLICY_TIMEOUT_S)
+        policy = reply.result() if reply.done() else None
         may_retain = policy is None or policy.retain_s is not None
         with self._guard.watch() as tree:
             process = await self._run(job, tree, may_retain)
@@ -80,7 +81,7 @@ class CommandRunner:
         try:
             await process.exited.wait()
         except asyncio.CancelledError:
-            # After a cancellation or a time limit, `Tasks` cancels again at the stop timeout.
+            # After a cancellation or a time limit, the worker cancels again at the stop timeout.
             is_timed = job.cancelled or job.timed_out
             await self._terminate(process, tree, None if is_timed else _TERMINATE_TIMEOUT_S)
             if not job.cancelled or process.status:

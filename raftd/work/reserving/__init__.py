@@ -5,6 +5,5 @@ prefetched job that does not start soon is handed back, so it never waits behind
 long.
 
 With `--burst`, a worker requests jobs one at a time. `burst.py` decides when the burst ends.
-
-`source.py` gives both kinds of workers one interface to a subscription or a burst.
+`source.py` hands out the jobs of either kind while slots are free.
 """

@@ -6,18 +6,16 @@ tubes. It waits neither for a delay nor for an operator, even indirectly.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from itertools import islice
 
-from raftd.client import AsyncClient, Children, Client, GroupStats, JobInfo, Refused, Stats
+from raftd.client import Children, Client, Job, JobInfo, Refused
 from raftd.client.brokers.policy_reader import find_unreadable, read_policy
 from raftd.client.calls import jobs as job_calls
-from raftd.client.calls import tubes as tube_calls
-from raftd.client.calls.base import Call, Cursor, Page, T
 from raftd.limits import MAX_GROUPS_LISTED
-from raftd.work.bridge import resolve
+from raftd.work.bridge import run_blocking
 from raftd.work.options import log
 
 #: Number of a parent's pending children in one tube that are examined.
@@ -29,99 +27,81 @@ _MAX_DEPTH = 20
 class DependentJobs:
     """The blocked and waiting jobs of `tubes`. Without `trusts_others`, no other worker counts."""
 
-    def __init__(
-        self, client: Client | AsyncClient, tubes: Sequence[str], trusts_others: bool
-    ) -> None:
+    def __init__(self, client: Client, tubes: Sequence[str], trusts_others: bool) -> None:
         self._client = client
         self._tubes = list(tubes)
         self._trusts_others = trusts_others
         #: The job that the last call has found, so that the next call needs no search.
         self._awaited: JobInfo | None = None
 
-    async def find_expected(self) -> str:
+    def find_expected(self) -> str:
         """Describe a job or group that can still become available, or return ""."""
-        if self._awaited is not None and await self._is_still_expected(self._awaited):
+        if self._awaited is not None and self._is_still_expected(self._awaited):
             return _describe(self._awaited)
         unreadable = find_unreadable(self._client)
         for tube in [tube for tube in self._tubes if tube not in unreadable]:
             try:
-                if description := await self._find_in(tube):
+                if description := self._find_in(tube):
                     return description
             except Refused:  # the user may not read the tube, or the cluster is too old
                 self._tubes.remove(tube)
         return ""
 
-    async def _is_still_expected(self, old: JobInfo) -> bool:
-        job = self._awaited = await resolve(self._client.peek(old.id))
+    def _is_still_expected(self, old: JobInfo) -> bool:
+        job = self._awaited = self._client.peek(old.id)
         if job is None or job.state != "delayed":
             return False
-        return job.children != old.children or await self._can_proceed(job, 0)
+        return job.children != old.children or self._can_proceed(job, 0)
 
-    async def _find_in(self, tube: str) -> str:
-        stats: Stats | None = await resolve(self._client.stats(tube))
+    def _find_in(self, tube: str) -> str:
+        stats = self._client.stats(tube)
         if stats is None or stats.pause_left:
             return ""
         if self._trusts_others and stats.blocked and stats.reserved:
-            groups = await self._read_groups(tube)
+            groups = self._client.groups(tube, MAX_GROUPS_LISTED)
             if len(groups) < stats.groups or any(g.blocked and g.reserved for g in groups):
                 return f"the blocked jobs in tube {tube}"
         if stats.delayed:
-            async for job in self._search(tube, 0):
-                if await self._can_proceed(job, 0):
+            for job in self._search(tube, 0):
+                if self._can_proceed(job, 0):
                     self._awaited = job
                     return _describe(job)
         return ""
 
-    async def _can_proceed(self, job: JobInfo, depth: int) -> bool:
+    def _can_proceed(self, job: JobInfo, depth: int) -> bool:
         """Return whether workers alone will complete a job."""
         if job.state == "buried" or (job.state == "delayed" and job.left):
             return False
         if job.waits_for == "group":
-            groups = await self._read_groups(job.tube)
+            groups = self._client.groups(job.tube, MAX_GROUPS_LISTED)
             return not any(g.name == job.group and g.blocked and not g.reserved for g in groups)
         if job.waits_for == "predecessor":
-            stats = await resolve(self._client.stats(job.tube))
+            stats = self._client.stats(job.tube)
             return self._trusts_others and stats is not None and stats.reserved > 0
         if job.waits_for == "children" and job.children is not None:
-            return await self._can_children_end(job.id, job.children, depth)
+            return self._can_children_end(job.id, job.children, depth)
         return True
 
-    async def _can_children_end(self, parent: int, children: Children, depth: int) -> bool:
+    def _can_children_end(self, parent: int, children: Children, depth: int) -> bool:
         if children.is_open or children.buried:
             return False
         if not children.pending or depth == _MAX_DEPTH:
             return True
         if not self._trusts_others:
             return False
-        async for stats in self._read_pages(partial(tube_calls.tubes, False), ""):
+        for stats in self._client.tubes():
             if not (stats.blocked or stats.delayed or stats.pause_left):
                 continue
-            examined = 0
-            async for child in self._search(stats.tube, parent):
+            for child in islice(self._search(stats.tube, parent), _MAX_CHILDREN):
                 is_paused = stats.pause_left and child.state != "reserved"
-                if is_paused or not await self._can_proceed(child, depth + 1):
+                if is_paused or not self._can_proceed(child, depth + 1):
                     return False
-                if (examined := examined + 1) == _MAX_CHILDREN:
-                    break
         return True
 
-    async def _read_groups(self, tube: str) -> list[GroupStats]:
-        groups: list[GroupStats] = await resolve(self._client.groups(tube, MAX_GROUPS_LISTED))
-        return groups
-
-    def _search(self, tube: str, parent: int) -> AsyncIterator[JobInfo]:
+    def _search(self, tube: str, parent: int) -> Iterator[JobInfo]:
         """Return the pending children of `parent`, or the delayed jobs if it is 0."""
         search = job_calls.check_search(tube, "" if parent else "delayed", parent=parent)
-        return self._read_pages(partial(job_calls.find, search, body_bytes=0), parent)
-
-    async def _read_pages(
-        self, read: Callable[[Cursor], Call[Page[T, Cursor]]], after: Cursor
-    ) -> AsyncIterator[T]:
-        last: Cursor | None = after
-        while last is not None:
-            items, last = await resolve(self._client._call(read(last)))
-            for item in items:
-                yield item
+        return self._client._paginate(partial(job_calls.find, search, body_bytes=0), parent)
 
 
 def _describe(job: JobInfo) -> str:
@@ -146,7 +126,7 @@ class Burst:
 
     def __init__(
         self,
-        client: Client | AsyncClient,
+        client: Client,
         tubes: Sequence[str],
         trusts_others: bool = True,
         has_predecessors: Callable[[], bool] = lambda: False,
@@ -154,30 +134,30 @@ class Burst:
         self._client = client
         self._tubes = tubes
         self._has_predecessors = has_predecessors
-        self._running: list[Any] = []
+        self._running: list[Job] = []
         self._dependents = DependentJobs(client, tubes, trusts_others)
         self._has_ended = False
 
-    async def reserve(self) -> Any:
+    def reserve(self) -> Job | None:
         """Return the next job, or None if no further job is expected. Raises RaftdError.
 
         A running job can put further jobs, or free a concurrency slot.
         """
         if not self._client.session:
-            await resolve(self._client.connect(_CONNECT_TIMEOUT_S))
+            self._client.connect(_CONNECT_TIMEOUT_S)
         timeout_s, is_last_try, logged = 0.0, False, ""
         while not self._has_ended:
-            job = await self._reserve_beside_running_jobs()
+            job = self._reserve_beside_running_jobs()
             if job is None and not self._has_ended:
-                job = await resolve(self._client.reserve(*self._tubes, timeout=timeout_s))
+                job = self._client.reserve(*self._tubes, timeout=timeout_s)
             if job is not None:
                 self._running.append(job)
                 return job
             if is_last_try:
                 self.stop()
-            elif self._has_predecessors() or await self._is_rate_limited():
+            elif self._has_predecessors() or self._is_rate_limited():
                 timeout_s = _RESERVE_TIMEOUT_S
-            elif expected := await self._dependents.find_expected():
+            elif expected := self._dependents.find_expected():
                 if timeout_s and expected != logged:
                     log.info("waiting for %s", logged := expected)
                 timeout_s = min(max(_RESERVE_TIMEOUT_S, 2 * timeout_s), _MAX_RESERVE_TIMEOUT_S)
@@ -185,7 +165,7 @@ class Burst:
                 timeout_s, is_last_try = 0.0, True
         return None
 
-    async def _reserve_beside_running_jobs(self) -> Any:
+    def _reserve_beside_running_jobs(self) -> Job | None:
         """Wait for a job until no job is running. Return None if none has arrived.
 
         A plain reserve would start its time limit while a running job can block the event loop.
@@ -196,7 +176,7 @@ class Burst:
         try:
             while self._has_running_jobs() and not self._has_ended:
                 with suppress(TimeoutError):
-                    return await resolve(jobs.get(_RESERVE_TIMEOUT_S))
+                    return jobs.get(_RESERVE_TIMEOUT_S)
             return None
         finally:
             jobs.stop()
@@ -205,20 +185,20 @@ class Burst:
         self._running = [job for job in self._running if job.is_held]
         return bool(self._running)
 
-    def set_aside(self, job: Any) -> None:
+    def set_aside(self, job: Job) -> None:
         """Do not wait for a job that stays reserved."""
         self._running.remove(job)
 
     def stop(self) -> None:
         self._has_ended = True
 
-    async def _is_rate_limited(self) -> bool:
+    def _is_rate_limited(self) -> bool:
         """Return whether a ready job waits only for the rate limit of its tube."""
         for tube in self._tubes:
-            policy = await read_policy(self._client, tube)
+            policy = run_blocking(read_policy(self._client, tube))
             if policy is None or not policy.rate:
                 continue
-            stats = await resolve(self._client.stats(tube))
+            stats = self._client.stats(tube)
             if stats is None or stats.pause_left:
                 continue
             if stats.ready and (policy.concurrency is None or stats.reserved < policy.concurrency):

@@ -12,7 +12,7 @@ from __future__ import annotations
 from functools import partial
 from math import inf
 
-from raftd.client import AsyncClient, Client, PolicyDocument
+from raftd.client import Client, PolicyDocument
 from raftd.client.brokers.policy_reader import request_policy
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.limits import MAX_CREDIT
@@ -110,7 +110,7 @@ _POLICY_INTERVAL_PER_TUBE_S = 0.02
 class Prefetcher:
     """The prefetching of one subscription. Use it from one thread. No method blocks."""
 
-    def __init__(self, client: Client | AsyncClient, subscription: Subscription) -> None:
+    def __init__(self, client: Client, subscription: Subscription) -> None:
         self._client = client
         self._subscription = subscription
         self._concurrency = subscription.concurrency
@@ -151,7 +151,7 @@ class Prefetcher:
 class _TubeLimits:
     """The tubes whose policies may rule out prefetching. Policies are read in the background."""
 
-    def __init__(self, client: Client | AsyncClient, tubes: list[str]) -> None:
+    def __init__(self, client: Client, tubes: list[str]) -> None:
         self._client = client
         self._tubes = tubes
         self._interval_s = _POLICY_INTERVAL_S + _POLICY_INTERVAL_PER_TUBE_S * len(tubes)

@@ -1,64 +1,103 @@
-"""The source of a worker's jobs: a subscription or a burst."""
+"""The source of a worker's jobs, a subscription or a burst, and the limits of a process."""
 
 from __future__ import annotations
 
+import queue
+import sys
 import threading
 from collections.abc import Callable
-from functools import partial
-from typing import Any
+from itertools import count
+from math import inf
 
-from raftd.client import AsyncClient, Client
-from raftd.work.bridge import run_blocking
+from raftd.client import Client, Job, Jobs
+from raftd.work.control import CHECK_INTERVAL_S
 from raftd.work.heartbeat import Heartbeat
-from raftd.work.options import WorkOptions
+from raftd.work.options import WorkOptions, log
 from raftd.work.outcome import Attempt
 from raftd.work.reserving.burst import Burst
 from raftd.work.reserving.prefetch import Prefetcher
 
-#: Seconds between adjustments of a worker that does not adapt its prefetching.
-_ADJUST_INTERVAL_S = 0.2
-
 
 class JobSource:
-    """The jobs of a process. `on_slot` is called for each further job that it may run at once.
+    """The jobs of a process, until `--max-jobs` or `--max-memory`. Each job occupies a slot.
 
     A replacement starts with fewer slots than `--threads`, and receives the others as the jobs of
-    its predecessors end. Call `adjust` and `job_ended` from one thread. `Attempt` starts the
-    time limit of a job.
+    its predecessors end. Only the control thread may call `adjust` and `job_ended`.
     """
 
-    def __init__(
-        self,
-        client: Client | AsyncClient,
-        options: WorkOptions,
-        heartbeat: Heartbeat,
-        on_slot: Callable[[], object],
-    ) -> None:
+    def __init__(self, client: Client, options: WorkOptions, heartbeat: Heartbeat) -> None:
         self._client = client
         self._options = options
         self._heartbeat = heartbeat
-        self._on_slot = on_slot
         self._slots = 0
+        #: An item for each free slot. This is faster than a semaphore.
+        self._free_slots: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._requested = count(1)
+        self._taken = count(1)
+        self._has_ended = False
+        self._on_change: Callable[[], object] = lambda: None
         self._prefetcher: Prefetcher | None = None
-        self._subscription = None
-        #: Waits for the next job, and returns None after `stop`. Await it for an AsyncClient.
-        self.reserve: Callable[[], Any]
-        self.stop: Callable[[], None]
+        self._burst_lock = threading.Lock()
+        self._jobs: Burst | Jobs
         if options.is_burst:
-            burst = Burst(client, options.tubes, has_predecessors=self._lacks_slots)
-            self.reserve, self.stop = burst.reserve, burst.stop
-            if isinstance(client, Client):
-                self.reserve = partial(_reserve_blocking, burst, threading.Lock())
+            self._jobs = Burst(client, options.tubes, has_predecessors=self._lacks_slots)
         else:
-            slots = heartbeat.slots
-            jobs: Any = client.jobs(
-                *options.tubes,
-                prefetch=self._count_reserved(slots),
-                concurrency=slots,
-                auto_start=False,
+            slots, reserved = heartbeat.slots, self._count_reserved(heartbeat.slots)
+            self._jobs = client.jobs(
+                *options.tubes, prefetch=reserved, concurrency=slots, auto_start=False
             )
-            self.reserve = partial(next if isinstance(client, Client) else anext, jobs, None)
-            self.stop, self._subscription = jobs.stop, jobs._subscription
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether no further job will arrive, and all slots are free."""
+        return self._has_ended and self._free_slots.qsize() == self._slots
+
+    def watch(self, on_change: Callable[[], object]) -> None:
+        """Call `on_change` when a job arrives or a slot becomes free. A burst cannot do this."""
+        assert isinstance(self._jobs, Jobs)
+        self._on_change = on_change
+        self._jobs.on_arrival(on_change)
+
+    def take(self, wait: bool) -> Job | None:
+        """Return a job, or None if the source has ended. Without `wait`, also if none can start."""
+        if not wait and (self._has_ended or self._free_slots.empty()):
+            return None
+        self._free_slots.get()
+        if (job := self._reserve(wait)) is None:
+            self._free_slots.put(None)
+        elif next(self._taken) == self._options.max_jobs:
+            self._retire(f"reached --max-jobs {self._options.max_jobs}")
+        return job
+
+    def _reserve(self, wait: bool) -> Job | None:
+        if wait and next(self._requested) > (self._options.max_jobs or inf):
+            return None  # other threads wait for the last jobs of this process
+        if isinstance(self._jobs, Jobs):
+            return next(self._jobs, None) if wait else self._jobs.get_nowait()
+        with self._burst_lock:
+            if (job := self._jobs.reserve()) is None:
+                self.stop()
+            return job
+
+    def free_slot(self) -> None:
+        self._free_slots.put(None)
+        self._on_change()
+
+    def check_memory(self) -> None:
+        """Measure the memory. Call this after a job, so that each process makes progress."""
+        max_mib = self._options.max_memory_mib
+        if max_mib is not None and (used_mib := _measure_peak_mib()) > max_mib:
+            self._retire(f"exceeded --max-memory {max_mib} with {used_mib:.0f} MiB")
+
+    def _retire(self, reason: str) -> None:
+        if not self._heartbeat.is_retiring:
+            self._heartbeat.retire()
+            log.info("this process has %s; it exits when its running jobs have finished", reason)
+        self.stop()
+
+    def stop(self) -> None:
+        self._has_ended = True
+        self._jobs.stop()
 
     def job_ended(self, attempt: Attempt) -> None:
         if self._prefetcher is not None:
@@ -70,11 +109,12 @@ class JobSource:
             self._slots += added
             self._client._invoke(self._resize_subscription)
             for _ in range(added):
-                self._on_slot()
-        return _ADJUST_INTERVAL_S if self._prefetcher is None else self._prefetcher.adjust()
+                self.free_slot()
+        return CHECK_INTERVAL_S if self._prefetcher is None else self._prefetcher.adjust()
 
     def _resize_subscription(self, now_s: float) -> None:
-        if (subscription := self._subscription) is not None and not subscription.is_closed:
+        if isinstance(self._jobs, Jobs) and not self._has_ended:
+            subscription = self._jobs._subscription
             subscription.concurrency = self._slots
             self._client.core.set_prefetch(subscription, self._count_reserved(self._slots), now_s)
             if self._options.adapts_prefetch and not self._lacks_slots():
@@ -87,6 +127,8 @@ class JobSource:
         return slots + self._options.prefetch - self._options.concurrency
 
 
-def _reserve_blocking(burst: Burst, lock: threading.Lock) -> Any:
-    with lock:
-        return run_blocking(burst.reserve())
+def _measure_peak_mib() -> float:
+    import resource  # Windows lacks this module
+
+    unit_bytes = 1 if sys.platform == "darwin" else 1 << 10
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes / (1 << 20)

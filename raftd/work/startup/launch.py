@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import logging
 import os
@@ -9,6 +10,7 @@ import shlex
 import shutil
 import sys
 from contextlib import suppress
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -20,6 +22,7 @@ from raftd.client.core.connection import check_name
 from raftd.client.errors import Refused
 from raftd.common.diagnostics import handle_errors
 from raftd.errors import CommandRefused, describe_linux_requirement
+from raftd.work.control import start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import EXIT_TIMEOUT_S, WorkOptions, exit_later, exit_now, is_async
 from raftd.work.tracebacks import sanitize_traceback
@@ -129,42 +132,39 @@ def _run(
     if child is not None:
         child.functions_loaded()
     heartbeat = child.heartbeat if child is not None else Heartbeat(options.concurrency)
-    # Configure logging after the import, so that the module's own configuration takes precedence.
-    logging.basicConfig(
-        level=logging.INFO,
-        stream=sys.stderr,
-        format="%(asctime)s %(name)s[%(process)d]: %(message)s",
-    )
-    for logger in ("raftd.work", "raftd.client"):  # the client logs the errors of job callbacks
-        logging.getLogger(logger).addFilter(sanitize_traceback)
+    _set_up_log()  # after the import, whose own configuration takes precedence
+    # Import these modules after the functions, which can apply the patches of gevent.
+    from raftd.work.commands.runner import CommandRunner
+    from raftd.work.runners.tasks import run_loop
+    from raftd.work.worker import JobWorker
 
-    def end(status: int, has_stuck_calls: bool) -> int:
+    def control(worker: JobWorker) -> int:
+        if child is not None:
+            start_daemon(partial(child.send_heartbeats, worker.client))
         # A normal exit waits for thread pools, and for tasks that ignore their cancellation.
-        if status:
+        if status := worker.run():
             exit_now(status)
-        if has_stuck_calls:
+        if worker.has_stuck_calls:
             exit_later(_STUCK_EXIT_TIMEOUT_S, status)
         elif child is not None:
             child.spare_subprocesses()  # no attempt is unfinished
             exit_later(EXIT_TIMEOUT_S, status)
         return status
 
-    if not all(map(is_async, functions.values())):
-        from raftd.work.thread_worker import Threads
-
-        threads = Threads(options, functions, heartbeat)
-        return end(threads.run(), threads.has_stuck_calls)
-    import asyncio
-
-    from raftd.work.async_worker import Tasks
-    from raftd.work.commands.runner import CommandRunner
-    from raftd.work.loop.own_tasks import run_loop
-
-    tasks = Tasks(options, heartbeat)
     if argv:
         functions = dict.fromkeys(options.tubes, CommandRunner(argv))
+    if not any(map(is_async, functions.values())):
+        return control(JobWorker(options, functions, heartbeat, None))
     with asyncio.Runner() as runner:
-        return end(run_loop(runner.get_loop(), tasks.run(functions)), tasks.has_stuck_calls)
+        loop = runner.get_loop()
+        return run_loop(loop, partial(control, JobWorker(options, functions, heartbeat, loop)))
+
+
+def _set_up_log() -> None:
+    """Log to standard error, unless the application has configured the root logger."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s[%(process)d]: %(message)s")
+    for logger in map(logging.getLogger, ("raftd.work", "raftd.client")):
+        logger.addFilter(sanitize_traceback)
 
 
 def _parse_command(text: str) -> list[str]:

@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar
 
-from raftd.client.asynchronous import AsyncJob
+from raftd.client import Job
 from raftd.client.brokers.follow_ups import current_attempt
 from raftd.work.outcome import Attempt, FunctionAttempt
 from raftd.work.stuck_calls import MAX_ABANDONED, AbandonedCalls
@@ -23,7 +23,7 @@ class AttemptExecutor(ThreadPoolExecutor):
     def __init__(self, concurrency: int) -> None:
         size = max(concurrency, min(32, (os.cpu_count() or 1) + 4))  # at least asyncio's default
         super().__init__(size + MAX_ABANDONED, thread_name_prefix="asyncio")
-        self._jobs: dict[threading.Thread, AsyncJob | None] = {}
+        self._jobs: dict[threading.Thread, Job | None] = {}
 
     @property
     def has_interrupted_calls(self) -> bool:
@@ -45,11 +45,11 @@ class AttemptExecutor(ThreadPoolExecutor):
 
         return super().submit(call)
 
-    def abandon_threads(self, attempt: Attempt, calls: AbandonedCalls, description: str) -> None:
+    def abandon_threads(self, attempt: Attempt, calls: AbandonedCalls) -> None:
         """Add the threads that are running a call for `attempt` to `calls`."""
         for thread in self._jobs.copy():
             if self._runs(thread, attempt):
-                calls.add(thread, description, partial(self._runs, thread, attempt))
+                calls.add(attempt, thread, partial(self._runs, thread, attempt))
 
     def _runs(self, thread: threading.Thread, attempt: Attempt) -> bool:
         return self._jobs.get(thread) is attempt.job

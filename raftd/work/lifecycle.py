@@ -1,0 +1,165 @@
+"""The states of a worker's attempts, from the arrival of a job until its outcome is logged."""
+
+from __future__ import annotations
+
+import threading
+from enum import IntEnum, auto
+from functools import partial
+
+from raftd.client import Client
+from raftd.errors import RaftdError
+from raftd.work.control import ControlLoop
+from raftd.work.failure_log import FailureLog
+from raftd.work.heartbeat import Heartbeat
+from raftd.work.options import WorkOptions
+from raftd.work.outcome import Attempt
+from raftd.work.reserving.source import JobSource
+from raftd.work.stuck_calls import AbandonedCalls
+
+#: Number of outcomes waiting to be logged at which the worker takes no further jobs.
+_MAX_UNLOGGED = 1_000
+
+
+class Phase(IntEnum):
+    """The state of an attempt."""
+
+    #: The job has a slot, but its function has not begun, because the event loop is busy.
+    WAITING = auto()
+    RUNNING = auto()
+    #: The function must end within the stop timeout, after a time limit or a cancellation.
+    STOPPING = auto()
+    #: The function has ended, was abandoned or will not begin. The outcome awaits its commit.
+    REPORTING = auto()
+
+
+#: The states from which each state is entered. A runner and the control thread can compete for an
+#: attempt, so only the thread that moves it to REPORTING sends an outcome.
+_TRANSITIONS = {
+    Phase.RUNNING: (Phase.WAITING,),
+    Phase.STOPPING: (Phase.RUNNING,),
+    Phase.REPORTING: (Phase.WAITING, Phase.RUNNING, Phase.STOPPING),
+}
+
+
+class Lifecycle:
+    """The open attempts of a process. Runners and the control thread share this object."""
+
+    def __init__(
+        self, client: Client, options: WorkOptions, heartbeat: Heartbeat, control: ControlLoop
+    ) -> None:
+        self.options = options
+        self.control = control
+        self.source = JobSource(client, options, heartbeat)
+        self.abandoned = AbandonedCalls(options.stop_timeout_s)
+        #: Exceptions that have ended a runner. The control thread raises the first.
+        self.errors: list[BaseException] = []
+        self._heartbeat = heartbeat
+        self._failures = FailureLog(client, control)
+        self._lock = threading.RLock()
+        self._phases: dict[Attempt, Phase] = {}
+        self._is_stopping = False
+
+    def __len__(self) -> int:
+        return len(self._phases)
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether no further job will arrive, and all attempts are logged."""
+        return self.source.is_drained and not self._phases
+
+    def find(self, *phases: Phase) -> list[Attempt]:
+        return [attempt for attempt, phase in self._phases.copy().items() if phase in phases]
+
+    def find_tasks(self) -> list[Attempt]:
+        """Return the attempts whose `async def` functions are running."""
+        return [item for item in self.find(Phase.RUNNING, Phase.STOPPING) if item.thread is None]
+
+    def move(self, attempt: Attempt, phase: Phase) -> bool:
+        """Change the state of an attempt. Return False if it has no such transition."""
+        with self._lock:
+            if is_allowed := self._phases.get(attempt) in _TRANSITIONS[phase]:
+                self._phases[attempt] = phase
+        return is_allowed
+
+    def take(self, wait: bool = True) -> Attempt | None:
+        """Return an attempt for the next job of the source, or None. Raises RaftdError."""
+        if (job := self.source.take(wait)) is None:
+            return None
+        attempt = Attempt(job, on_limit=self._heartbeat.record_call)
+        self._heartbeat.record_call(attempt)
+        self._phases[attempt] = Phase.WAITING
+        return attempt
+
+    def begin(self, attempt: Attempt) -> bool:
+        """Return whether the runner may call the function."""
+        with self._lock:
+            if not self._is_stopping:
+                return self.move(attempt, Phase.RUNNING)
+        self.release(attempt)
+        return False
+
+    def end(self, attempt: Attempt, has_returned: bool = True) -> bool:
+        """Report an attempt that has ended or is abandoned. Return False if this is too late."""
+        if has_moved := self.move(attempt, Phase.REPORTING):
+            attempt.conclude(self.options.retry_delay_s, has_returned)
+            self._report(attempt)
+        return has_moved
+
+    def release(self, attempt: Attempt) -> None:
+        """Return a job to its tube without a failed attempt."""
+        if self.move(attempt, Phase.REPORTING):
+            attempt.give_up()
+            self._report(attempt)
+
+    def stop(self) -> None:
+        """Take no further jobs, and release the jobs whose functions have not begun."""
+        with self._lock:
+            self._is_stopping = True
+        self.source.stop()
+        for attempt in self.find(Phase.WAITING):
+            self.release(attempt)
+
+    def _report(self, attempt: Attempt) -> None:
+        """Send the outcome, and free the slot. The next job does not wait for the commit."""
+        self._heartbeat.remove_call(attempt)
+        self.source.check_memory()
+        self._send(attempt)
+        if self.control.events.qsize() < _MAX_UNLOGGED:
+            self.source.free_slot()
+        else:
+            self.control.post(self.source.free_slot)
+
+    def _send(self, attempt: Attempt) -> None:
+        on_reply = partial(self.control.post, self._outcome_reported, attempt)
+        if (is_held := attempt.job.is_held) and not attempt.rejections:
+            attempt.job._reservation.repeats_delete = True
+            attempt.job.on_finished(on_reply)  # it also receives the replies to repeated deletes
+        try:
+            attempt.report(wait=False)
+            if not is_held:  # the function has finished the job
+                on_reply(None)
+        except RaftdError as problem:
+            on_reply(problem)
+
+    def _outcome_reported(self, attempt: Attempt, problem: RaftdError | None) -> None:
+        if problem is not None and attempt.needs_room(problem):
+            self.control.call_later(attempt.delete_rejected(problem), self._send, attempt)
+        elif attempt.drop_result(problem):
+            attempt.job.delete(wait=False)
+        elif self._phases.pop(attempt, None):
+            if attempt.log_outcome(problem, self.options.log_tracebacks):
+                self._failures.add(attempt.job)
+            self.source.job_ended(attempt)
+            if (reservation := attempt.job._reservation).repeats_delete:
+                reservation.on_finished = None  # a reference cycle would keep the body in memory
+
+    def log_unfinished(self, has_session_ended: bool) -> None:
+        """Log the open attempts at the exit. The end of the session releases the reserved jobs."""
+        for attempt, phase in self._phases.copy().items():
+            if phase is not Phase.REPORTING:
+                attempt.give_up()
+            if attempt.is_given_up or attempt.rejections:
+                attempt.log_interruption(is_released=has_session_ended)
+            else:
+                event = f"not reported to the cluster as {attempt.outcome.name}"
+                attempt.warn(f"{event}, so the job may run again", attempt.outcome.error)

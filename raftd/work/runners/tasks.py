@@ -1,0 +1,148 @@
+"""The runner for `async def` functions."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+
+from raftd.errors import RaftdError
+from raftd.work.bridge import BridgedJob
+from raftd.work.control import start_daemon
+from raftd.work.lifecycle import Lifecycle, Phase
+from raftd.work.options import EXIT_TIMEOUT_S, Functions, exit_later
+from raftd.work.outcome import Attempt
+from raftd.work.runners.executor import AttemptExecutor
+from raftd.work.runners.watchdog import Watchdog
+
+#: Seconds that a task has to end after it was cancelled for the second time.
+_ABANDON_DELAY_S = 1.0
+
+
+class TaskRunner:
+    """A task in `loop` for each job. Other threads call the public methods."""
+
+    def __init__(
+        self, lifecycle: Lifecycle, functions: Functions, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._lifecycle = lifecycle
+        self._functions = functions
+        self._loop = loop
+        #: The variables that the import of the functions has set. Each task has its own copy.
+        self._context = copy_context()
+        self._thread_id = threading.get_ident()
+        self._is_exiting = self._is_take_pending = False
+        self.watchdog = Watchdog(loop, lifecycle)
+        self._executor = AttemptExecutor(lifecycle.options.concurrency)
+        loop.set_default_executor(self._executor)
+
+    @property
+    def has_stuck_calls(self) -> bool:
+        return self.watchdog.is_blocked or self._executor.has_interrupted_calls
+
+    def take_jobs(self) -> None:
+        """Have the loop start the jobs that have arrived, while slots are free."""
+        if not self._is_take_pending:
+            self._is_take_pending = True
+            self._call_soon(self._take_jobs)
+
+    def start(self, attempt: Attempt) -> None:
+        self._call_soon(self._start, attempt)
+
+    def stop(self, attempt: Attempt) -> None:
+        """Cancel a task. Its stop timeout starts when the loop has done so."""
+        if not self.watchdog.is_blocked:
+            self._call_soon(self._stop, attempt)
+
+    def cancel_all(self) -> None:
+        """Cancel the tasks after the grace period."""
+        self._is_exiting = True
+        for attempt in self._lifecycle.find_tasks():
+            self._call_soon(attempt.interrupt, "the worker is stopping")
+
+    def _call_soon(self, call: Callable[..., object], *arguments: object) -> None:
+        is_in_loop = threading.get_ident() == self._thread_id
+        schedule = self._loop.call_soon if is_in_loop else self._loop.call_soon_threadsafe
+        schedule(call, *arguments, context=self._context)
+
+    def _take_jobs(self) -> None:
+        self._is_take_pending = False
+        try:
+            # Take them first: with an eager task factory, each job could free a slot for the next.
+            for attempt in list(iter(partial(self._lifecycle.take, wait=False), None)):
+                self._start(attempt)
+        except RaftdError as error:
+            self._lifecycle.errors.append(error)
+
+    def _start(self, attempt: Attempt) -> None:
+        task = self._loop.create_task(self._run(attempt))
+        task.add_done_callback(partial(self._task_ended, attempt))
+
+    async def _run(self, attempt: Attempt) -> None:
+        """Begin and report an attempt in the steps of its function, so no other task intervenes."""
+        if not self._lifecycle.begin(attempt):
+            return
+        job = BridgedJob(attempt.job)
+        await attempt.call_async(self._functions[job.tube], job, self._stop)
+        # The function may have replaced the CancelledError with another exception.
+        is_interrupted = attempt.error is not None and (self._is_exiting or job.lost)
+        if is_interrupted and not (job.cancelled or job.timed_out):
+            self._lifecycle.release(attempt)
+        else:
+            self._lifecycle.end(attempt)
+
+    def _task_ended(self, attempt: Attempt, task: asyncio.Task[None]) -> None:
+        if not task.cancelled():
+            self._lifecycle.errors += filter(None, [task.exception()])
+        elif attempt in self._lifecycle.find(Phase.WAITING):  # another function has cancelled it
+            self._start(attempt)
+
+    def _stop(self, attempt: Attempt) -> None:
+        if not attempt.stop_reason:  # a job that is merely lost has no stop timeout
+            attempt.interrupt()
+        elif self._lifecycle.move(attempt, Phase.STOPPING):
+            attempt.interrupt()
+            self._wait(self._lifecycle.options.stop_timeout_s, partial(self._cancel_again, attempt))
+
+    def _wait(self, delay_s: float, then: Callable[[], None]) -> None:
+        """Call `then` in the control thread after a delay, which a blocked loop extends."""
+        self._lifecycle.control.call_later(
+            delay_s,
+            lambda: self._wait(delay_s or 1, then) if self.watchdog.is_blocked else then(),
+        )
+
+    def _cancel_again(self, attempt: Attempt) -> None:
+        self._call_soon(attempt.interrupt)
+        self._wait(_ABANDON_DELAY_S, partial(self._abandon, attempt))
+
+    def _abandon(self, attempt: Attempt) -> None:
+        """Stop waiting for the task and the threads of an attempt, if they are still running."""
+        self._executor.abandon_threads(attempt, self._lifecycle.abandoned)
+        if (task := attempt.task) and self._lifecycle.end(attempt, has_returned=False):
+            self._lifecycle.abandoned.add(attempt, task, lambda: not task.done())
+
+
+def run_loop(loop: asyncio.AbstractEventLoop, control: Callable[[], int]) -> int:
+    """Run `loop` until `control` ends in another thread. Return its result, or raise its error.
+
+    If a task raises SystemExit or KeyboardInterrupt, asyncio also raises it from the loop. After
+    the loop has resumed, the function that awaits the task receives it like any other exception.
+    """
+    result: asyncio.Future[int] = loop.create_future()
+
+    def run_control() -> None:
+        try:
+            finish = partial(result.set_result, control())
+        except BaseException as error:  # the main thread raises it, unless it is blocked
+            finish = partial(result.set_exception, error)
+            exit_later(EXIT_TIMEOUT_S, 1)
+        loop.call_soon_threadsafe(lambda: (finish(), loop.stop()))
+
+    start_daemon(run_control, "control")
+    while not result.done():
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
+    return result.result()

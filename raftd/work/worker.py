@@ -1,0 +1,132 @@
+"""A worker process: its parts, its periodic checks and its exit."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from math import inf
+
+from raftd.client import Client
+from raftd.errors import RaftdError
+from raftd.work.control import CHECK_INTERVAL_S, ControlLoop, start_daemon
+from raftd.work.heartbeat import Heartbeat
+from raftd.work.lifecycle import Lifecycle, Phase
+from raftd.work.options import REPORT_TIMEOUT_S, Functions, WorkOptions, log
+from raftd.work.runners.tasks import TaskRunner
+from raftd.work.runners.threads import ThreadRunner
+from raftd.work.signals import handle_stop_signals
+from raftd.work.stuck_calls import STUCK_STATUS
+
+#: Seconds for each step of the exit after the grace period, and after a second signal.
+_EXIT_STEP_S = 3.0
+_FORCED_EXIT_STEP_S = 0.5
+
+
+class JobWorker:
+    """A worker with a function for each tube. Create it in the main thread, which runs `loop`."""
+
+    def __init__(
+        self,
+        options: WorkOptions,
+        functions: Functions,
+        heartbeat: Heartbeat,
+        loop: asyncio.AbstractEventLoop | None,
+    ) -> None:
+        self._signals: list[int] = []
+        self._control = control = ControlLoop()
+        handle_stop_signals(lambda number: control.post(self._signals.append, number))
+        tubes = ", ".join(options.tubes)
+        log.info("running jobs from %s, up to %d at a time", tubes, options.concurrency)
+        # A function that holds the GIL also stops the client. The supervisor limits that time.
+        self.client = Client(
+            options.url, name=options.name, timeout=REPORT_TIMEOUT_S, silence_limit=inf
+        )
+        if loop is not None:  # like an AsyncClient, the loop calls the core without a thread switch
+            self.client._mailbox.main_ident = None
+        self._lifecycle = lifecycle = Lifecycle(self.client, options, heartbeat, control)
+        self._tasks = TaskRunner(lifecycle, functions, loop) if loop else None
+        self._threads = ThreadRunner(lifecycle, functions, self._tasks)
+
+    @property
+    def has_stuck_calls(self) -> bool:
+        """Whether a function, or a thread of a cancelled task, can prevent a normal exit."""
+        is_stuck = self._lifecycle.abandoned.is_any_stuck
+        return is_stuck or (self._tasks is not None and self._tasks.has_stuck_calls)
+
+    @property
+    def _has_failed(self) -> bool:
+        return bool(self._lifecycle.errors) or self._lifecycle.abandoned.needs_restart
+
+    @property
+    def _exit_step_s(self) -> float:
+        return _FORCED_EXIT_STEP_S if len(self._signals) > 1 else _EXIT_STEP_S
+
+    def run(self) -> int:
+        """Run the control thread until a stop signal arrives, or until no further job is expected.
+
+        Return the exit status. Raises RaftdError, or the exception that has ended a runner.
+        """
+        lifecycle = self._lifecycle
+        try:
+            self._adjust()
+            self._check()
+            self._control.run_until(
+                lambda: self._signals or self._has_failed or lifecycle.is_drained
+            )
+            if lifecycle.errors:
+                raise lifecycle.errors[0]
+            return self._stop()
+        except BaseException as error:  # gevent raises the SystemExit of any greenlet here
+            lifecycle.stop()
+            for attempt in lifecycle.find(Phase.RUNNING, Phase.STOPPING):
+                with suppress(RaftdError):  # the end of the session would release the job
+                    attempt.job.fail(error, default_backoff=True, wait=False)
+            raise
+        finally:
+            self._close()
+
+    def _adjust(self) -> None:
+        self._control.call_later(self._lifecycle.source.adjust(), self._adjust)
+
+    def _check(self) -> None:
+        self._control.call_later(CHECK_INTERVAL_S, self._check)
+        if self._tasks is not None:
+            self._tasks.watchdog.check()
+        for attempt in self._lifecycle.find(Phase.RUNNING):
+            if attempt.stop_reason:
+                (self._tasks if self._tasks and not attempt.thread else self._threads).stop(attempt)
+
+    def _stop(self) -> int:
+        """Wait for the open attempts during the grace period, then cancel the remaining tasks."""
+        lifecycle, signals = self._lifecycle, self._signals
+        grace_s = lifecycle.options.grace_s
+        lifecycle.stop()
+        if lifecycle:
+            log.warning("stopping: waiting up to %g s for %d running jobs", grace_s, len(lifecycle))
+        self._control.run_until(lambda: len(signals) > 1 or not lifecycle, grace_s)
+        if len(signals) > 1:
+            status = 128 + signals[1]
+        elif lifecycle.abandoned.needs_restart:
+            status = 1 if signals else STUCK_STATUS
+        else:
+            status = 1 if lifecycle else 0
+        if self._tasks is not None:
+            # The second cancellation kills the commands that have ignored SIGTERM.
+            for timeout_s in (self._exit_step_s, _FORCED_EXIT_STEP_S):
+                self._tasks.cancel_all()
+                self._control.run_until(lambda: not lifecycle.find_tasks(), timeout_s)
+        return status
+
+    def _close(self) -> None:
+        """End the session, which releases the unfinished jobs, and log them."""
+        replies: list[object] = []
+        # Post the reply, so that the outcomes that precede it are logged first.
+        start_daemon(lambda: self._control.post(replies.append, self.client._end(keeps_jobs=False)))
+        if self._lifecycle.is_drained and not self._has_failed:
+            # The client still has to commit the calls that functions have made with `wait=False`.
+            self._control.run_until(lambda: replies or self._signals)
+        self._control.run_until(lambda: replies, self._exit_step_s)
+        has_ended = bool(replies) and not isinstance(replies[0], RaftdError | None)
+        self._lifecycle.log_unfinished(has_ended)
+        if not has_ended and not self._lifecycle and self.client._has_outcomes():
+            log.warning("could not finish all jobs at exit, so they may run again")

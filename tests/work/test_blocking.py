@@ -1,0 +1,147 @@
+"""A worker keeps its jobs while functions block its event loop, its client or the GIL."""
+
+from __future__ import annotations
+
+import signal
+from math import inf
+from unittest.mock import Mock
+
+import pytest
+
+from raftd.testing.local_cluster import wait_for
+from raftd.work.heartbeat import FreezeDetector
+from tests.work.harness import Worker, are_deleted
+
+HANDLERS = """
+import asyncio, ctypes, time
+from tasks import note
+
+async def block(seconds):
+    time.sleep(seconds)  # the blocking call
+
+async def work(job):
+    verb, seconds = job.text.split()
+    note(f"begun {verb}")
+    if verb == "wait":
+        await asyncio.sleep(float(seconds))
+    if verb == "block":
+        await block(float(seconds))
+    if verb == "nest":
+        await asyncio.create_task(block(float(seconds)))
+
+def freeze(job):
+    note("begun freeze")
+    ctypes.PyDLL(None).sleep(int(job.text))  # holds the GIL without using the CPU
+
+def block_client(job):
+    job.on_cancelled(lambda: note("in the callback") or time.sleep(600))
+    note("begun")
+    time.sleep(600)
+"""
+#: A node ends the session of such a client after 5 to 10 seconds of silence, instead of 15 to 30.
+SHORT_DEFAULT_SILENCE = """
+from raftd.client.drivers import base
+convert = base._to_silence_ms
+base._to_silence_ms = lambda limit: convert(limit or 5)
+"""
+
+
+@pytest.fixture(autouse=True)
+def handlers(workers):
+    (path := workers.directory / "handlers.py").write_text(HANDLERS)
+    return path
+
+
+def test_jobs_are_touched_while_the_loop_is_blocked(queue, workers):
+    ids = queue.put_many(workers.tube, ["block 0.4"] * 5, ttr=1)
+    process = workers.start("handlers:work", "--threads", "5")
+    wait_for(lambda: are_deleted(queue, *ids) or workers.notes().count("begun") > 5, 20)
+    status, log = workers.stop(process)
+    assert (status, workers.notes().count("begun"), log.count(": done, 0.")) == (0, 5, 5), log
+
+
+@pytest.mark.load
+def test_jobs_run_once_although_the_loop_or_the_gil_is_blocked_for_long(handlers, queue, workers):
+    """Both workers are busy for longer than the default silence limit."""
+    handlers.write_text(HANDLERS + SHORT_DEFAULT_SILENCE)
+    frozen = f"{workers.tube}.frozen"
+    ids = queue.put_many(workers.tube, ["block 0.4"] * 30, ttr=3600)
+    ids.append(queue.put(frozen, "12", time_limit=600))
+    process = workers.start("handlers:work", "--threads", "30")
+    arguments = f"{frozen}=handlers:freeze", "--url", workers.url
+    workers.processes.append(Worker(*arguments, cwd=workers.directory))
+
+    def count_runs():
+        return [workers.notes().count(f"begun {verb}") for verb in ("block", "freeze")]
+
+    def have_all_ended():
+        blocked, frozen = count_runs()
+        return are_deleted(queue, *ids) or (blocked > 30 and frozen > 1)
+
+    wait_for(have_all_ended, 60, "all jobs are done", interval_s=0.2)
+    assert count_runs() == [30, 1]
+    log = workers.stop(process)[1]
+    assert log.count("the event loop has been blocked for 5 s") == 1
+    assert log.count("# the blocking call") == 1
+
+
+@pytest.mark.load
+def test_function_may_block_the_loop_within_its_own_time_limit(queue, workers):
+    """Only the job that needs the loop in the meantime fails."""
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    returned, waiting = queue.put_many(workers.tube, ["block 0", "wait 600"], time_limit=0.5)
+    blocking = queue.put(workers.tube, "nest 2.5", time_limit=600)
+    process = workers.start("handlers:work", "--threads", "3", "--stop-timeout", "0")
+    outcomes = [queue.wait(id, 20).outcome for id in (returned, waiting, blocking)]
+    status, log = workers.stop(process)
+    assert (status, outcomes) == (0, ["done", "dead", "done"]), log
+    assert "abandoned" not in log
+    assert "restart" not in log
+
+
+@pytest.mark.load
+def test_hung_loop_fails_only_the_job_that_blocks_it(handlers, queue, workers):
+    handlers.write_text(
+        f"{HANDLERS}from raftd.work.runners import watchdog as w; w._MAX_STEP_S = 0"
+    )
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    innocent, hung = queue.put_many(workers.tube, ["wait 600", "nest 600"], ttr=1)
+    process = workers.start("handlers:work", "--threads", "2", "--grace", "600")
+    log = process.read_until("exited with status 75; restarting it")
+    assert "# the blocking call" in log
+    assert "blocked the event loop" in queue.peek(hung).error
+    assert (queue.peek(hung).state, queue.peek(innocent).attempts) == ("buried", 0)
+
+
+@pytest.mark.load
+def test_sigterm_releases_the_jobs_of_a_blocked_loop(queue, workers):
+    ids = queue.put_many(workers.tube, ["block 600"] * 2)
+    process = workers.start("handlers:work", "--threads", "2", "--grace", "0")
+    workers.wait_for("begun block")
+    status, log = workers.stop(process)
+    assert status == 1, log
+    assert [(job.state, job.attempts) for job in map(queue.peek, ids)] == [("ready", 0)] * 2
+
+
+@pytest.mark.load
+def test_callback_that_blocks_the_client_does_not_block_the_exit(queue, workers):
+    job = queue.put(workers.tube, "")
+    process = workers.start("handlers:block_client", "--grace", "0")
+    workers.wait_for("begun")
+    queue.cancel(job)
+    workers.wait_for("in the callback")
+    status, log = workers.stop(process, signal.SIGTERM)
+    assert status == 1
+    assert "and the grace period has ended; killing it" in log
+    assert "in <lambda>" in log
+
+
+@pytest.mark.parametrize(
+    ("limits_s", "frozen_s", "is_killed"),
+    [([1, 600], 40, False), ([1, 600], 60, True), ([1, inf], 10, True), ([600, inf], 100, False)],
+)
+def test_frozen_process_with_several_time_limits(limits_s, frozen_s, is_killed):
+    calls = dict(enumerate(limits_s, 1))
+    detector = FreezeDetector(Mock(take_beat=lambda: False, read_calls=lambda: calls), 5)
+    detector.poll(frozen_s)
+    assert bool(detector.find_problem(frozen_s, inf)) == is_killed
