@@ -64,6 +64,8 @@ class _Child:
         self.slow_import_s = _SLOW_IMPORT_S
         self.retiring_s = 0.0
         self.is_replaced = False
+        #: Whether it has started while a predecessor was still running.
+        self.is_early = bool(lineage)
 
 
 def _count_used_slots(children: Iterable[_Child]) -> int:
@@ -213,6 +215,13 @@ class Processes:
         is_crash = code < 0 or heartbeat.has_run_jobs or not self._is_single
         if self._stop_count:
             self._status = max(self._status, status)
+        elif child.is_early and not heartbeat.has_loaded:
+            # The predecessor can hold a port or a lock that the import needs.
+            self._log(f"{event} during an early start; replacing it after its predecessor")
+            if child.lineage:
+                child.lineage[-1].is_replaced, child.lineage[-1].retiring_s = False, -inf
+            else:
+                self._starts.append((0.0, child.lineage))
         elif code == USAGE_STATUS and not heartbeat.has_run_jobs:
             self._has_usage_error, self._status = True, code
             self._stop(signal.SIGTERM)

@@ -12,7 +12,7 @@ from collections import Counter
 import pytest
 
 from raftd.errors import LocalError
-from raftd.testing.local_cluster import wait_for
+from raftd.testing.local_cluster import free_ports, wait_for
 from tests.paths import ROOT
 from tests.work.harness import are_deleted, count_workers, has_exited, list_children
 
@@ -132,6 +132,27 @@ def test_replacement_uses_the_idle_threads_of_a_retiring_process(function, queue
     assert list(Counter(list_pids(workers)).values()) == [3, 2]
     workers.note("go c\ngo d\ngo e")  # the last job can start before the signal arrives
     assert workers.stop(process)[0] == 0
+
+
+LISTENING = """
+import socket
+from tasks import work
+
+server = socket.create_server(("127.0.0.1", {port}))
+"""
+
+
+@pytest.mark.load
+def test_replacement_waits_for_the_port_of_its_predecessor(queue, workers):
+    (workers.directory / "listening.py").write_text(LISTENING.format(port=free_ports(1)[0]))
+    ids = queue.put_many(workers.tube, ["wait long", "a", "b"])
+    process = workers.start("listening:work", "--max-jobs", "2", "--threads", "2")
+    process.read_until("Address already in use")
+    workers.note("go long")
+    wait_for(lambda: are_deleted(queue, *ids), 20, "all jobs are deleted")
+    status, log = workers.stop(process)
+    assert (status, workers.notes().count("begun")) == (0, 3), log
+    assert "Address already in use" not in log
 
 
 @pytest.mark.load
