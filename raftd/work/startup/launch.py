@@ -161,9 +161,15 @@ def _run(
 
 
 def _set_up_log() -> None:
-    """Log to standard error, unless the application has configured the root logger."""
+    """Log to standard error, unless the application has configured the root logger.
+
+    By default, `dictConfig` and `fileConfig` disable each logger that they do not name, and a
+    function can call them at any time. The worker's loggers ignore this, but obey their levels.
+    """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s[%(process)d]: %(message)s")
-    for logger in map(logging.getLogger, ("raftd.work", "raftd.client")):
+    members = {"disabled": property(lambda self: False, lambda self, value: None)}
+    for logger in map(logging.getLogger, ("raftd.work", "raftd.client", "raftd.django")):
+        logger.__class__ = type(type(logger).__name__, (type(logger),), members)
         logger.addFilter(sanitize_traceback)
 
 

@@ -1,0 +1,67 @@
+"""The log of a worker survives the logging configuration of the application."""
+
+from __future__ import annotations
+
+import pytest
+
+HANDLERS = """
+import io, logging.config
+
+FILE = '''
+[loggers]
+keys=root
+[handlers]
+keys=console
+[formatters]
+keys=
+[logger_root]
+level=INFO
+handlers=console
+[handler_console]
+class=StreamHandler
+args=(sys.stderr,)
+'''
+CONSOLE = {"handlers": {"console": {"class": "logging.StreamHandler"}}}
+ROOT = {"version": 1, **CONSOLE, "root": {"level": "INFO", "handlers": ["console"]}}
+
+def configure_django():
+    import django
+    from django.conf import settings
+    settings.configure(LOGGING=ROOT)
+    django.setup()
+
+def work(job):
+    eval(job.text)
+    logging.getLogger("raftd.client").warning("message of the client")
+    raise ValueError("it broke")
+"""
+
+
+def run(workers, queue, at_import="", in_handler="None"):
+    (workers.directory / "handlers.py").write_text(HANDLERS + at_import)
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    queue.put(workers.tube, in_handler)
+    return workers.run_burst("handlers:work")
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        pytest.param({"at_import": "logging.config.dictConfig(ROOT)"}, id="dictConfig"),
+        pytest.param({"at_import": "logging.config.dictConfig({'version': 1})"}, id="no root"),
+        pytest.param({"at_import": "logging.config.fileConfig(io.StringIO(FILE))"}, id="file"),
+        pytest.param({"in_handler": "logging.config.dictConfig(ROOT)"}, id="in the handler"),
+        pytest.param({"at_import": "configure_django()"}, id="Django", marks=pytest.mark.load),
+    ],
+)
+def test_configuration_does_not_disable_the_log(code, queue, workers):
+    if "configure_django()" in code.values():
+        pytest.importorskip("django", reason="requires pip install 'raftd[django]'")
+    log = run(workers, queue, **code)
+    for text in ("ValueError: it broke", "dead after attempt 1", "message of the client"):
+        assert log.count(text) == 1
+
+
+def test_level_of_the_application_applies(queue, workers):
+    log = run(workers, queue, at_import="logging.getLogger('raftd.work').setLevel('ERROR')")
+    assert "it broke" not in log
