@@ -16,8 +16,10 @@ import logging
 import os
 import re
 import signal
+import subprocess
 import sys
 import threading
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock
@@ -110,6 +112,28 @@ def _run(source, names):
         names[name](*(names[fixture] for fixture in inspect.signature(names[name]).parameters))
 
 
+def _prepare(source, names, stack):
+    """Perform the steps that the page gives as text or as commands. Return the code to run."""
+    if "INSTALLED_APPS +=" in source:
+        names["INSTALLED_APPS"] = ["django.contrib.auth", "django.contrib.contenttypes"]
+    if source.startswith("welcome.using("):
+        names["INSTALLED_APPS"] = ["raftd.django"]
+        names["TASKS"] = {"default": {"BACKEND": "raftd.django.RaftdBackend"}}
+        _set_up_django(names)
+        exec("from django.tasks import task\n@task\ndef welcome(name): pass", names)
+    if "count_words.kiq" in source:
+        command = [sys.executable, "-m", "taskiq", "worker", "shop:broker", "--workers", "1"]
+        stack.callback(stack.enter_context(subprocess.Popen(command)).terminate)
+        sys.argv[1:] = ["shop.py"]
+    if "cancel(1)" in source:  # the pages share a node, so job 1 is gone
+        return source.replace("cancel(1)", f"cancel({names['queue'].put('later', '')})")
+    if "from shop import send_receipt" in source:
+        names["queue"].clear("receipts", "ready")
+        handler = Path("shop.py")
+        handler.write_text(handler.read_text().replace("['subject']", ".get('subject')"))
+    return source
+
+
 def main():
     sys.path.insert(0, os.getcwd())
     Client.shared().set_policy("reports", {"retain_s": 60})
@@ -126,14 +150,14 @@ def main():
             from celery import Celery
 
             names |= {"Celery": Celery, "app": Celery("shop", broker=names["raftd_url"])}
-        with Client() as queue:
+        with Client() as queue, ExitStack() as stack:
             for tube in _TUBES:
                 # Jobs that earlier examples have left reserved or delayed would return later.
                 queue.cancel_many(list(queue.find(tube)))
                 if "def test_" not in source:
                     queue.put_many(tube, [b"{}"] * 2)
             names["queue"] = queue
-            _run(source, names)
+            _run(_prepare(source, names, stack), names)
 
 
 if __name__ == "__main__":

@@ -51,7 +51,7 @@ NODE_COMMANDS = {
         *("schedule list --json", "schedule show report --json"),
     ),
 }
-NODE_COMMANDS[7] = NODE_COMMANDS[8] = NODE_COMMANDS[9] = NODE_COMMANDS[6]
+NODE_COMMANDS[7] = NODE_COMMANDS[8] = NODE_COMMANDS[9] = NODE_COMMANDS[10] = NODE_COMMANDS[6]
 
 
 class Released:

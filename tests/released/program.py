@@ -292,6 +292,17 @@ async def use_level_9(queue: Any) -> None:
     show("find", [job.id for job in await get_all(queue.find("observed", error_kind=kind.id))])
 
 
+async def use_level_10(queue: Any) -> None:
+    await get(queue.set_policy("urgent", {"max_wait_s": 30}))
+    show("max_wait_s", (await get(queue.policy("urgent"))).policy.max_wait_s)
+    await get(queue.put("urgent", "in time", ttl=600))
+    job = await get(queue.reserve("urgent"))
+    show("expired", job.expired)
+    await get(job.delete())
+    errors = client.DiskFull, client.MemoryFull
+    show("kinds of TubeFull", [issubclass(error, client.TubeFull) for error in errors])
+
+
 async def use_all(queue: Any) -> None:
     await use_jobs(queue)
     await use_policies(queue)
@@ -304,6 +315,8 @@ async def use_all(queue: Any) -> None:
         await use_level_8(queue)
     if int(sys.argv[2]) >= 9:
         await use_level_9(queue)
+    if int(sys.argv[2]) >= 10:
+        await use_level_10(queue)
     await get(queue.put("held", "until the client is closed"))
     show("reserve without a timeout", (await get(queue.reserve("held"))).id)
 

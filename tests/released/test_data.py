@@ -46,7 +46,7 @@ EXCLUDED = {
     *("longest_pause_ms", "longest_work_ms", "rusage-utime", "rusage-stime", "clock_ahead_ms"),
     *("total-connections", "current-connections", "using", "watching"),
     *("current-using", "current-watching", "title", "detail", "incarnation"),
-    *("in_per_s", "out_per_s"),
+    *("in_per_s", "out_per_s", "disk_limit_bytes"),
 }
 #: Also excluded for one command: a text; names that the lists of keys have; secrets; an estimate.
 EXCLUDED_OF = {
@@ -306,6 +306,8 @@ def test_a_snapshot_is_loaded_with_all_data(version):
         (8, "encrypted"),
         (9, "backup"),
         (9, "encrypted"),
+        (10, "backup"),
+        (10, "encrypted"),
     ],
     indirect=["version"],
 )

@@ -68,7 +68,7 @@ def test_examples_in_released_pages(tmp_path, tmp_path_factory, level):
         cluster.leader()
         for page, examples in pages.items():
             # The examples must not connect to the addresses in their text.
-            local = [re.sub(r"raftd://[^\"']+", url(cluster), example) for example in examples]
+            local = [re.sub(r"raftd://[^\"'\s]+", url(cluster), text) for text in examples]
             local = [text.replace("11300", str(cluster.line_address(1)[1])) for text in local]
             if local:
                 run(RUNNER, tmp_path_factory.mktemp(page.stem), json.dumps(local), url(cluster))
