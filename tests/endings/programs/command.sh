@@ -7,4 +7,5 @@ case $name in
   exit) exit 2 ;;
   crash) kill -KILL $$ ;;
   hang) sleep 600 ;;
+  absence) "$PYTHON" -m tests.endings.programs.absence ;;
 esac

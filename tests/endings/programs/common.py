@@ -8,6 +8,8 @@ import signal
 import sys
 import time
 
+from tests.endings.programs import absence
+
 URL, TUBE = os.environ["BROKER_URL"], os.environ["TUBE"]
 #: The time limit in seconds of a job that hangs. Healthy jobs have no limit.
 LIMIT_S = 1
@@ -47,6 +49,8 @@ def run(name, requeue):
             time.sleep(0.1)  # the job hangs
     if name == "requeue":
         requeue()
+    if name == "absence":
+        absence.run()
     return _end(name)
 
 
@@ -58,6 +62,9 @@ async def run_async(name, requeue):
         await asyncio.sleep(_HANG_S)
     if name == "requeue":
         await requeue()
+    if name == "absence":
+        for pause_s in absence.list_pauses():
+            await asyncio.sleep(pause_s)
     return _end(name)
 
 
