@@ -11,7 +11,7 @@ import shutil
 import signal
 import subprocess
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 
 from tests.paths import ROOT
 from tests.shop.deployment import DISK_BYTES, POLICIES, QUOTA, STOREFRONT, TUBES, USERS, WORKERS
@@ -86,20 +86,14 @@ def deleted_parent(shop, random):
 
 
 def memory_limit(shop, random):
-    """Orders rush in while no worker gets any, until the cluster rejects them.
-
-    Tasks cannot finish at the limit of the last release, so there the tubes stay paused meanwhile.
-    """
+    """Orders rush in while no worker gets any, until the cluster rejects them."""
     shop.ledger.allows_gone_results = True
     shop.ledger.allowed_errors.add("TubeFull")
     since_s, rejections_s = time.time(), shop.ledger.rejections_s["TubeFull"]
-    with ExitStack() as pause:
-        pause.enter_context(paused(shop, *TUBES))
+    with paused(shop, *TUBES):
         shop.set_pace(0)
         shop.wait_for(lambda: rejections_s and rejections_s[-1] > since_s, "the memory limit")
-        if shop.cluster.source == ROOT:
-            pause.close()
-        yield
+    yield
 
 
 @contextmanager
