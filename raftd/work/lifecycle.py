@@ -85,6 +85,7 @@ class Lifecycle:
         """Return an attempt for the next job of the source, or None. Raises RaftdError."""
         if (job := self.source.take(wait)) is None:
             return None
+        job._reservation.has_slot = True
         attempt = Attempt(job, on_limit=self._heartbeat.record_call)
         self._heartbeat.record_call(attempt)
         self._phases[attempt] = Phase.WAITING
@@ -122,6 +123,7 @@ class Lifecycle:
     def _report(self, attempt: Attempt) -> None:
         """Send the outcome, and free the slot. The next job does not wait for the commit."""
         self._heartbeat.remove_call(attempt)
+        attempt.job._reservation.has_slot = False
         self.source.check_memory()
         self._send(attempt)
         if self.control.events.qsize() < _MAX_UNLOGGED:

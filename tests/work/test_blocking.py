@@ -8,6 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from raftd.client.calls import workers as calls
+from raftd.schema.worker_ids import NO_WORKER
 from raftd.testing.local_cluster import wait_for
 from raftd.work.heartbeat import FreezeDetector
 from tests.work.harness import Worker, are_deleted
@@ -145,3 +147,36 @@ def test_frozen_process_with_several_time_limits(limits_s, frozen_s, is_killed):
     detector = FreezeDetector(Mock(take_beat=lambda: False, read_calls=lambda: calls), 5)
     detector.poll(frozen_s)
     assert bool(detector.find_problem(frozen_s, inf)) == is_killed
+
+
+def test_lost_job_is_not_replaced_while_its_handler_runs(queue, workers):
+    """Otherwise, a hung worker would take back the job that an operator has freed."""
+    id = queue.put(workers.tube, "wait 1")
+    process = workers.start("tasks:work")
+    workers.wait_for("begun wait 1")
+
+    def find_worker():
+        listed = queue._call(calls.workers(NO_WORKER)).workers
+        return next((worker.id for worker in listed if workers.tube in worker.tubes), None)
+
+    assert queue._call(calls.end_worker(find_worker()))
+    wait_for(find_worker, 20, "the worker has subscribed again")
+    assert queue.peek(id).state == "ready"
+    with open(workers.directory / "notes", "a") as notes:
+        notes.write("go 1\n")
+    wait_for(lambda: are_deleted(queue, id), 20)
+    assert workers.stop(process)[0] == 0
+
+
+@pytest.mark.load
+def test_loop_without_a_time_limit_is_never_hung_beside_ordinary_functions(
+    handlers, queue, workers
+):
+    handlers.write_text(
+        f"{HANDLERS}from raftd.work.runners import watchdog as w; w._MAX_STEP_S = 0"
+    )
+    id = queue.put(workers.tube, "block 3", ttr=1)
+    tubes = f"{workers.tube}=handlers:work", f"{workers.tube}.other=handlers:freeze"
+    workers.processes.append(Worker(*tubes, "--url", workers.url, cwd=workers.directory))
+    assert queue.wait(id, 20).outcome == "done"
+    assert workers.notes().count("begun") == 1

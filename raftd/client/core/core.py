@@ -58,6 +58,8 @@ class Core(Subscriptions):
         calls: list[Callable[[], object]] = []
         self._unsent_subscriptions += self._subscriptions.values()
         self._subscriptions = {}
+        for reservation in self.reservations.values():
+            reservation.withhold_credit()  # before the client subscribes again
         for subscription in self._unsent_subscriptions:
             subscription.id = subscription.received = subscription.unsent_credit = 0
             subscription.delivered = 0
@@ -92,7 +94,9 @@ class Core(Subscriptions):
         return (
             bool(self.reservations)
             or super()._has_timers
-            or any(subscription.unsent_credit > 0 for subscription in self._subscriptions.values())
+            or any(
+                item.unsent_credit > 0 or item.lost_jobs for item in self._subscriptions.values()
+            )
         )
 
     @property
@@ -107,6 +111,7 @@ class Core(Subscriptions):
             self._send_progress(now_s)
             for subscription in list(self._subscriptions.values()):
                 self._discard_expired(subscription, now_s)
+                subscription.return_withheld_credit()
                 if now_s >= subscription.suspend_s:
                     self._suspend_now(subscription, now_s)
                 elif subscription.unsent_credit > 0:  # do not wait for further jobs to finish

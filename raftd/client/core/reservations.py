@@ -77,6 +77,8 @@ class Reservation(msgspec.Struct, eq=False):
     lost: bool = False
     #: Whether the program has received the job. Until then, it waits in `Subscription.ready`.
     is_delivered: bool = False
+    #: Whether a handler occupies one of the program's slots with the job. Any thread can set this.
+    has_slot: bool = False
     #: Whether the program has deleted the job with a call that has not reached the core yet.
     is_deleted: bool = False
     #: Whether the last attempt to finish the job was rejected or had an unknown outcome.
@@ -118,6 +120,13 @@ class Reservation(msgspec.Struct, eq=False):
         """Record the loss. The time shows its cause if the node's notice has not arrived."""
         self.lost = True
         self.timed_out |= now_s >= self.limit_s - _TIME_LIMIT_SLACK_S
+
+    def withhold_credit(self) -> None:
+        """Keep the credit of a lost job for as long as its handler runs, which may be for ever."""
+        subscription = self.subscription
+        if self.has_slot and subscription is not None and self not in subscription.lost_jobs:
+            subscription.lost_jobs.append(self)
+            subscription.unsent_credit -= 1
 
     def report_loss(self, now_s: float) -> None:
         self.mark_lost(now_s)
@@ -162,6 +171,8 @@ class Subscription:
         self.is_concurrency_fixed = False
         #: Number of jobs that the program has received and not finished.
         self.delivered = 0
+        #: Lost jobs that still have their slots. A job that replaced them could not start.
+        self.lost_jobs: list[Reservation] = []
         #: Whether the time limit of a job starts when the program receives it.
         self.auto_start = True
         #: Jobs that have arrived, but have not been passed to the program yet. The main thread
@@ -204,6 +215,11 @@ class Subscription:
         except ValueError:
             return False
         return True
+
+    def return_withheld_credit(self) -> None:
+        still_running = [lost for lost in self.lost_jobs if lost.has_slot]
+        self.unsent_credit += len(self.lost_jobs) - len(still_running)
+        self.lost_jobs = still_running
 
     def fail(self, error: RaftdError) -> None:
         """End the subscription with an error, and wake its consumers."""
@@ -392,6 +408,7 @@ class ReservedJobs(Requests):
 
     def _reservation_lost(self, reservation: Reservation) -> None:
         self.reservations.pop(reservation.key, None)
+        reservation.withhold_credit()
         self._job_finished(reservation)
         reservation.report_loss(self._link.received_s)
 

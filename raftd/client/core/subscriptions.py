@@ -65,8 +65,8 @@ class Subscriptions(ReservedJobs):
 
         delivered = self.find_delivered(subscription)  # under an earlier id of this subscription
         subscription.delivered = len(delivered)
-        credit = max(0, subscription.prefetch - subscription.delivered)
-        subscription.unsent_credit = min(0, subscription.prefetch - subscription.delivered)
+        room = subscription.prefetch - subscription.delivered - len(subscription.lost_jobs)
+        credit, subscription.unsent_credit = max(0, room), min(0, room)
         subscribe = operations.Subscribe(
             subscription.tubes, credit, subscription.concurrency, reports_start=True
         )

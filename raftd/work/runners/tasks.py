@@ -13,7 +13,7 @@ from raftd.errors import RaftdError
 from raftd.work.bridge import BridgedJob
 from raftd.work.control import start_daemon
 from raftd.work.lifecycle import Lifecycle, Phase
-from raftd.work.options import EXIT_TIMEOUT_S, Functions, exit_later
+from raftd.work.options import EXIT_TIMEOUT_S, Functions, exit_later, is_async
 from raftd.work.outcome import Attempt
 from raftd.work.runners.executor import AttemptExecutor
 from raftd.work.runners.watchdog import Watchdog
@@ -35,7 +35,7 @@ class TaskRunner:
         self._context = copy_context()
         self._thread_id = threading.get_ident()
         self._is_exiting = self._is_take_pending = False
-        self.watchdog = Watchdog(loop, lifecycle)
+        self.watchdog = Watchdog(loop, lifecycle, all(map(is_async, functions.values())))
         self._executor = AttemptExecutor(lifecycle.options.concurrency)
         loop.set_default_executor(self._executor)
 

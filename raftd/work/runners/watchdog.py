@@ -25,13 +25,17 @@ class Watchdog:
 
     The loop is *blocked* while it has not answered a ping. Many short calls can block it for any
     time, so it is *hung* only if one step of a task outlasts the limit of that task's own job.
-    Times are counted in checks, so that a suspension of the whole process does not count.
+    Beside ordinary functions, which a restart would interrupt, only a time limit counts. Times are
+    counted in checks, so that a suspension of the whole process does not count.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, lifecycle: Lifecycle) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, lifecycle: Lifecycle, is_alone: bool
+    ) -> None:
         self._loop = loop
         self._lifecycle = lifecycle
         self._timeout_s = max(lifecycle.options.stop_timeout_s, 1.0)
+        self._max_step_s = _MAX_STEP_S if is_alone else inf
         self._responded = threading.Event()
         self._responded.set()
         #: The task that blocks the loop, the duration of its step, and that of the whole block.
@@ -55,10 +59,8 @@ class Watchdog:
             self._blocked_s += CHECK_INTERVAL_S
             previous, self._task = self._task, asyncio.current_task(self._loop)
             self._step_s = self._step_s + CHECK_INTERVAL_S if self._task is previous else 0.0
-            suspects = self._find_suspects()
-            if all(map(self._is_past_limit, suspects)) and (
-                suspects or self._step_s >= _MAX_STEP_S
-            ):
+            suspects, is_long = self._find_suspects(), self._step_s >= self._max_step_s
+            if (suspects or is_long) and all(map(self._is_past_limit, suspects)):
                 self._give_up(suspects)
 
     def _warn(self) -> None:
@@ -83,7 +85,7 @@ class Watchdog:
 
     def _is_past_limit(self, attempt: Attempt) -> bool:
         if attempt.limit_s == inf:
-            return self._step_s >= max(_MAX_STEP_S, attempt.job.ttr)
+            return self._step_s >= max(self._max_step_s, attempt.job.ttr)
         return min(self._step_s, time.monotonic() - attempt.limit_s) >= self._timeout_s
 
     def _find_suspects(self) -> list[Attempt]:

@@ -101,3 +101,20 @@ def test_expired_job_is_released_while_the_program_is_busy():
     assert (release, flow.credit) == (o.Release([(2, 2)]), 1)
     assert peer.core.is_held(running)
     assert not peer.subscription.ready
+
+
+def test_lost_job_keeps_its_credit_while_it_has_a_slot():
+    peer = Subscriber(job(1), job(2))
+    first, second = peer.take(), peer.take()
+    first.has_slot = True
+    peer.operations()
+    for lost in (first, second):
+        peer.reply(0, r.StopNotice(*lost.key, "time_limit"))
+    peer.later(0.05)
+    assert sum(flow.credit for flow in peer.operations()) == 1
+    peer.core.lost(peer.now_s, "gone")
+    (subscribe,) = peer.attach(session=2, level=8)
+    assert subscribe.what.credit == 1
+    first.has_slot = False
+    peer.later(0.05)
+    assert [flow.credit for flow in peer.operations()] == [1]
