@@ -21,7 +21,7 @@ from raftd.django.api import Task, normalize_json, signals
 from raftd.django.task import RaftdTaskContext
 from raftd.django.task_results import TaskCall, TaskRecord, decode, encode
 from raftd.work import Bury, Snooze
-from raftd.work.bridge import BridgedJob, run_blocking
+from raftd.work.bridge import BridgedJob
 
 #: Whether the failure that Django is about to log is only a warning. Django mails errors to ADMINS.
 _is_warning: ContextVar[bool] = ContextVar("raftd_is_warning", default=False)
@@ -89,7 +89,7 @@ def _needs_report(job: Job, error: BaseException) -> bool:
     """Return whether a failure is final, or is the first of a task whose attempts have no limit."""
     if isinstance(error, Bury):
         return True
-    policy = run_blocking(read_policy(job._client, job.tube))
+    policy = read_policy(job._client, job.tube)
     if policy is None or policy.max_attempts is None:
         return job.attempts == 0
     return job.attempts + 1 >= policy.max_attempts

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -14,7 +14,7 @@ from raftd.client.calls.base import Call, T
 from raftd.client.verdicts import Bury, Retry, Snooze
 from raftd.errors import RaftdError
 from raftd.testing.fake_jobs import OUTCOMES
-from raftd.work.bridge import BridgedJob, run_blocking
+from raftd.work.bridge import BridgedJob
 from raftd.work.options import is_async
 from raftd.work.outcome import Attempt, OutcomeName
 from raftd.work.reserving.burst import Burst
@@ -67,7 +67,7 @@ def run_jobs(
     """
     runs = run_async_jobs(url, tube, handler, raise_errors=raise_errors)
     if not is_async(handler):
-        return run_blocking(runs)
+        return _run_blocking(runs)
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -76,6 +76,15 @@ def run_jobs(
         runs.close()
         raise RuntimeError("an event loop is running; use `await run_async_jobs(...)`")
     return asyncio.run(runs)
+
+
+def _run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that uses the blocking client, and therefore needs no event loop."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return cast(T, end.value)
+    raise AssertionError("the coroutine needs an event loop")
 
 
 async def run_async_jobs(

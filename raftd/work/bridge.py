@@ -1,13 +1,13 @@
-"""Adapters between the blocking client and asyncio."""
+"""The job that an `async def` function receives from the blocking client."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.client.blocking import Job
@@ -16,15 +16,6 @@ from raftd.client.core.reservations import notify
 from raftd.errors import RaftdError
 
 T = TypeVar("T")
-
-
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that uses the blocking client, and therefore needs no event loop."""
-    try:
-        coroutine.send(None)
-    except StopIteration as end:
-        return cast(T, end.value)
-    raise AssertionError("the coroutine needs an event loop")
 
 
 class BridgedJob(AsyncJob):

@@ -6,8 +6,7 @@ The policy of a tube that has none is empty. A policy that cannot be read is Non
 from __future__ import annotations
 
 from collections.abc import Callable
-from inspect import isawaitable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from raftd.client.calls import tubes as tube_calls
@@ -17,7 +16,7 @@ from raftd.client.errors import NotAuthorized, RaftdError
 from raftd.wire.policy_document import PolicyDocument, TubePolicy
 
 if TYPE_CHECKING:
-    from raftd.client import AsyncClient, Client
+    from raftd.client import Client
 
 #: The tubes that each client does not read again, because the node logs each rejected request.
 _unreadable: WeakKeyDictionary[Core, set[str]] = WeakKeyDictionary()
@@ -28,13 +27,12 @@ def find_unreadable(client: Driver) -> set[str]:
     return _unreadable.setdefault(client.core, set())
 
 
-async def read_policy(client: Client | AsyncClient, tube: str) -> PolicyDocument | None:
-    """Return the policy of a tube. With the blocking client, the coroutine never suspends."""
+def read_policy(client: Client, tube: str) -> PolicyDocument | None:
+    """Return the policy of a tube."""
     if tube in find_unreadable(client):
         return None
     try:
-        found: Any = client.policy(tube)
-        found = await found if isawaitable(found) else found
+        found: TubePolicy | RaftdError | None = client.policy(tube)
     except RaftdError as error:
         found = error
     return _to_policy(client, tube, found)

@@ -15,7 +15,6 @@ from raftd.client import Children, Client, Job, JobInfo, Refused
 from raftd.client.brokers.policy_reader import find_unreadable, read_policy
 from raftd.client.calls import jobs as job_calls
 from raftd.limits import MAX_GROUPS_LISTED
-from raftd.work.bridge import run_blocking
 from raftd.work.options import log
 
 #: Number of a parent's pending children in one tube that are examined.
@@ -195,7 +194,7 @@ class Burst:
     def _is_rate_limited(self) -> bool:
         """Return whether a ready job waits only for the rate limit of its tube."""
         for tube in self._tubes:
-            policy = run_blocking(read_policy(self._client, tube))
+            policy = read_policy(self._client, tube)
             if policy is None or not policy.rate:
                 continue
             stats = self._client.stats(tube)
