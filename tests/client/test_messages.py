@@ -78,5 +78,5 @@ def test_timeout_of_a_handshake_names_the_password_check(tmp_path):
             AdminConnection(silent.getsockname(), 0.2, credentials=credentials)
     link = Link([("node", 1)], Random(0), Retry())
     link.connected(0, SessionHello("", b"", "", *credentials.read()))
-    assert not link.tick(60)
+    assert not all(link.tick(tenths / 10) for tenths in range(60))
     assert "too busy to check the password" in link.problem

@@ -122,7 +122,7 @@ class Reservation(msgspec.Struct, eq=False):
         self.timed_out |= now_s >= self.limit_s - _TIME_LIMIT_SLACK_S
 
     def withhold_credit(self) -> None:
-        """Keep the credit of a lost job for as long as its handler runs, which may be for ever."""
+        """Keep the credit of a lost job until its handler has ended."""
         subscription = self.subscription
         if self.has_slot and subscription is not None and self not in subscription.lost_jobs:
             subscription.lost_jobs.append(self)

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from raftd.client import Client
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
@@ -32,12 +33,12 @@ STALL_S = 33
 )
 def test_node_applies_the_requested_limit(requested_ms, limit_ms):
     listener, decoder = Listeners().client(), FrameDecoder()
-    hello = w.SessionHello("", bytes(16), silence_ms=requested_ms)
+    hello = w.SessionHello("", bytes(16), level=FEATURE_LEVEL, silence_ms=requested_ms)
     decoder.feed(listener.send(w.encode_hello(hello)))
     assert w.decode_attached_hello(decoder.next_frame()).silence_ms == limit_ms
-    listener.wait(limit_ms)
+    listener.wait(limit_ms - 50)
     assert not listener.is_closed
-    listener.wait(min(limit_ms, 15_000))
+    listener.wait(100)
     assert listener.is_closed
 
 
