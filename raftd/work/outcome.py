@@ -305,7 +305,8 @@ class Attempt:
     def log_interruption(self, is_released: bool) -> None:
         """Log an attempt that has no outcome."""
         if self.job.lost:
-            self.warn("cancelled because the reservation has expired")
+            period = "time limit" if self.job.timed_out else "reservation"
+            self.warn(f"cancelled because the {period} has expired")
         elif self.is_job_finished:
             self.warn("interrupted after the function had finished the job")
         elif is_released:

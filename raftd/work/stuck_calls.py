@@ -51,7 +51,7 @@ class AbandonedCalls:
 
 def list_frames(runner: _Runner) -> list[FrameType]:
     """Return the frames of a thread or task, the innermost first."""
-    if isinstance(runner, threading.Thread):
+    if not isinstance(runner, asyncio.Task):  # gevent replaces the class of threads
         innermost = sys._current_frames().get(runner.ident or 0)
         return [frame for frame, _ in walk_stack(innermost)] if innermost else []
     frames: list[FrameType] = []

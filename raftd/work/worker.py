@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from math import inf
 
 from raftd.client import Client
@@ -79,8 +78,8 @@ class JobWorker:
         except BaseException as error:  # gevent raises the SystemExit of any greenlet here
             lifecycle.stop()
             for attempt in lifecycle.find(Phase.RUNNING, Phase.STOPPING):
-                with suppress(RaftdError):  # the end of the session would release the job
-                    attempt.job.fail(error, default_backoff=True, wait=False)
+                attempt.error = error
+                lifecycle.end(attempt)  # the end of the session would release the job
             raise
         finally:
             self._close()

@@ -180,3 +180,14 @@ def test_loop_without_a_time_limit_is_never_hung_beside_ordinary_functions(
     workers.processes.append(Worker(*tubes, "--url", workers.url, cwd=workers.directory))
     assert queue.wait(id, 20).outcome == "done"
     assert workers.notes().count("begun") == 1
+
+
+@pytest.mark.slow
+def test_patched_call_of_gevent_can_block_the_loop(handlers, queue, workers):
+    pytest.importorskip("gevent", reason="requires pip install gevent")
+    handlers.write_text(f"from gevent import monkey; monkey.patch_all(){HANDLERS}")
+    id = queue.put(workers.tube, "block 1")
+    process = workers.start("handlers:work")
+    wait_for(lambda: are_deleted(queue, id) or workers.notes().count("begun") > 1, 20)
+    status, log = workers.stop(process)
+    assert (status, workers.notes().count("begun")) == (0, 1), log
