@@ -234,6 +234,8 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/slow-puts.md": {"python": Step(before="start_guide slow-puts")},
     "docs/testing.md": {
+        ".ci/run": _TESTS,
+        "pytest": _TESTS,
         "raftd sim --seed 42 --minimise": _FAILURE,
         "raftd sim --plan": _FAILURE,
         "RAFTD_FRAMEWORKS": _TESTS,
