@@ -28,6 +28,8 @@ WAIT_S = 120
 #: Seconds for which a blocked queue must stay blocked. Celery can delay an acknowledgement by two.
 _BLOCKED_S = 3
 _POLL_S = 0.25
+#: A copy for the threads of the cells, because pytest changes the environment for each test.
+_ENVIRONMENT = dict(os.environ)
 _PACKAGE = "tests.endings.programs"
 _PROGRAMS = Path(__file__).parent / "programs"
 _HEALTHY = ("before", "behind", "last")
@@ -178,7 +180,7 @@ class Cell:
 
     @property
     def _environment(self):
-        return os.environ | {
+        return _ENVIRONMENT | {
             "TUBE": self._tube,
             "BROKER_URL": self._url,
             "RAFTD_URL": url(self._servers.cluster),
