@@ -15,6 +15,8 @@ from importlib import import_module
 import pytest
 
 from raftd.client import Client, TooLarge
+from raftd.client.calls import workers as worker_calls
+from raftd.schema.worker_ids import NO_WORKER
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import SHORT_TIME_LIMIT, wait_for_states
 from tests.frameworks.harness import kill
@@ -226,7 +228,16 @@ def test_gevent_pool_runs_tasks_concurrently(celery, queue):
 
 
 def test_killed_worker_and_leader_lose_no_tasks(celery, queue):
-    """Only the task that the killed worker was running can be done twice."""
+    """Only the task that the killed worker was running can be done twice.
+
+    If the worker's node failed before it has reported the loss, that task would wait for a minute
+    (docs/guarantees.md: Silent workers). `tests/absences` covers this case.
+    """
+
+    def count_connected():
+        found = queue._call(worker_calls.workers(NO_WORKER)).workers
+        return sum(worker.node != 0 and "celery" in worker.tubes for worker in found)
+
     second = celery.start_worker("second")
     values = list(range(CHORD_SIZE))
     texts = [f"echo-{value}" for value in values]
@@ -234,7 +245,9 @@ def test_killed_worker_and_leader_lose_no_tasks(celery, queue):
     result = chord(map(celery.tasks.echo.s, values), celery.tasks.collect.s()).delay()
     queue.resume("celery")
     celery.wait_for(texts[: CHORD_SIZE // 6])
+    connected = count_connected()
     os.killpg(second.pid, signal.SIGKILL)
+    wait_for(lambda: count_connected() < connected, WAIT_S, "the loss of the worker")
     celery.cluster.kill(celery.cluster.leader())
     celery.tasks.record.delay("without-leader")
     assert result.get(timeout=WAIT_S + CHORD_SIZE) == values
