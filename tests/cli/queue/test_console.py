@@ -230,9 +230,9 @@ class Terminal:
         """Read until the pattern matches. Later calls search only the output after the match."""
         deadline = time.monotonic() + 20
         while (match := re.search(pattern, self._output)) is None:
-            ready, _, _ = select.select(
-                [self._terminal], [], [], max(0, deadline - time.monotonic())
-            )
+            poll = select.poll()  # `select.select` rejects descriptors above 1,023
+            poll.register(self._terminal, select.POLLIN)
+            ready = poll.poll(max(0, deadline - time.monotonic()) * 1_000)
             assert ready, f"{pattern!r} is not in {self._output!r}"
             try:
                 data = os.read(self._terminal, 65_536)
