@@ -84,12 +84,14 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "tubes": ("reserve:tubes", "reserve:tubes"),
         "count": ("reserve:count", Absent("standard output is the body of one job")),
         "timeout_ms": ("reserve:timeout_s", "reserve:wait"),
+        "takes_turns": ("reserve:takes_turns", "work:burst"),
     },
     o.Subscribe: {
         "tubes": (_POLLS, "work:tubes"),
         "credit": (_POLLS, "work:prefetch"),
         "concurrency": (_POLLS, "work:threads"),
         "reports_start": (_POLLS, _AUTOMATIC),
+        "takes_turns": (_POLLS, _AUTOMATIC),
     },
     o.Flow: dict.fromkeys(
         ("subscription", "received", "credit", "concurrency"), (_POLLS, _AUTOMATIC)
@@ -108,6 +110,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "jobs": ("release:token", "release:token"),
         "delay_ms": ("release:delay_s", "release:delay"),
         "pri": ("release:priority", "release:priority"),
+        "is_snooze": (Absent("a release with a delay is a snooze"),) * 2,
     },
     o.Fail: {
         "jobs": ("fail:token", "work"),
@@ -115,7 +118,8 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "error": ("fail:error", "work"),
         "traceback": ("fail:traceback", "work"),
         "unless_backoff": ("fail:unless_backoff", "work:retry_delay"),
-        "default_backoff": ("fail:delay_s", Absent("`raftd work` uses --retry-delay instead")),
+        "default_backoff": ("fail:delay_s", "work:retry_delay"),
+        "lacks_room": (Absent("the cluster itself records that successors lack room"),) * 2,
     },
     o.DeadLetter: {
         "jobs": ("dead_letter:token", "dead-letter:token"),

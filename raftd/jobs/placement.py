@@ -26,7 +26,7 @@ from raftd.jobs.policies import records, unique_keys
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.tracking.outcomes import Ending
-from raftd.jobs.workflows import groups, parents_and_replacements
+from raftd.jobs.workflows import groups, parents_and_replacements, turns
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema import commands as c
 from raftd.schema.levels import DEPARTURES_LEVEL, REPLAYS_LEVEL, TRACKING_LEVEL
@@ -45,7 +45,7 @@ def make_ready(queue: Queue, job: Job, event: JobEventKind, session: SessionKey 
     job.state = _READY
     tube, counts, pri = job.tube, queue.counts, job.pri
     counts.ready += 1
-    if tube.groups is None:
+    if tube.groups is None and not job.activity.retry_since_ms:
         tube.ungrouped.add(job)
     else:
         groups.add_ready(queue, job)
@@ -72,6 +72,7 @@ def make_delayed(
 
 def make_buried(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
     job.state = JobState.BURIED
+    turns.end_retries(job)
     last = job.tube.buried.max()
     key = last[0] + 1 if last is not None else 1
     if queue.level >= REPLAYS_LEVEL:

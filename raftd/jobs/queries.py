@@ -14,7 +14,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.tube import Counts, Tube
 from raftd.jobs.state import DEFAULT_TUBE
-from raftd.jobs.workflows.groups import find_next
+from raftd.jobs.workflows.turns import find_next
 
 #: A query, called with the state, the log time, the node id and the session number.
 Query = Callable[[StateMachine, int, int, int], object]
@@ -42,7 +42,12 @@ def _peek_first(select: Callable[[Tube], tuple[int, int] | None]) -> Query:
     return query
 
 
-peek_ready = _peek_first(find_next)
+def peek_ready(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
+    """Return a copy of the job that a reserve would receive from the used tube, or None."""
+    job = find_next(machine, _used(machine, node, session), now_ms)
+    return replace(job) if job is not None else None
+
+
 peek_delayed = _peek_first(lambda tube: tube.delayed.min())
 peek_buried = _peek_first(lambda tube: tube.buried.min())
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from raftd.jobs.auth import permissions
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import URGENT_PRI, WAITING_MS, Job, JobState
@@ -14,10 +12,10 @@ from raftd.jobs.policies import rate_limit, records, tube_expiry
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
-from raftd.jobs.workflows import groups, parents_and_replacements
+from raftd.jobs.workflows import groups, parents_and_replacements, turns
 from raftd.limits import MAX_CREDIT
 from raftd.schema import replies as r
-from raftd.schema.levels import DEPARTURES_LEVEL
+from raftd.schema.levels import DEPARTURES_LEVEL, TURNS_LEVEL
 from raftd.schema.users import Right
 
 # Looking up an enum member is slow.
@@ -28,15 +26,15 @@ _TTR, _RESERVED_EVENT = Kind.TTR, JobEventKind.RESERVED
 def dispatch(queue: Queue, tube: Tube) -> None:
     """Assign the tube's ready jobs to waiting sessions in FIFO order."""
     while tube.waiters and not queue.is_limited(tube):
-        first = groups.find_next(tube)
-        if first is None:
+        job = turns.find_next(queue, tube, queue.now_ms)
+        if job is None:
             return
         if queue.steps >= queue.step_limit and queue.costs.reservation:
             queue.undispatched[tube.name] = tube
             return
         waiter = next(iter(tube.waiters))
         if isinstance(waiter, Wait):
-            deliver_job(queue, tube, waiter, queue.jobs[first[1]])
+            deliver_job(queue, tube, waiter, job)
             continue
         assert isinstance(waiter, ConnectionSession)
         if waiter.is_closed:
@@ -49,8 +47,24 @@ def dispatch(queue: Queue, tube: Tube) -> None:
             end_wait(queue, waiter)
             reply = r.NotAuthorized()
         else:
-            reply = reserve_and_reply(queue, waiter, queue.jobs[first[1]])
+            reply = reserve_and_reply(queue, waiter, job)
         queue.replies.append((*waiter.key, reply))
+
+
+def dispatch_to(queue: Queue, wait: Wait) -> None:
+    """Assign ready jobs to a wait that has just joined the waiters of its tubes."""
+    tubes = [tube for tube in wait.tubes if tube.unblocked or tube.blocked]
+    if wait.takes_turns or (not wait.is_subscription and queue.level >= TURNS_LEVEL):
+        while tubes and wait in tubes[0].waiters and queue.steps < queue.step_limit:
+            queue.steps += len(tubes) * queue.costs.tube
+            job = turns.choose_job(queue, tubes, wait.takes_turns)
+            if job is None:
+                return
+            deliver_job(queue, job.tube, wait, job)
+        # At the step limit, the next entries continue with one tube after the other.
+        tubes = turns.sort_tubes(queue, tubes, wait.takes_turns)
+    for tube in tubes:
+        dispatch(queue, tube)
 
 
 def dispatch_remaining(queue: Queue) -> None:
@@ -86,7 +100,7 @@ def queued_job_removed(queue: Queue, tube: Tube) -> None:
 
 
 def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
-    """Reserve `job` and deliver it to `wait`, which is the tube's first waiter.
+    """Reserve `job` and deliver it to `wait`, which is a waiter of the tube.
 
     If no connection is attached, suspend the session instead.
     """
@@ -104,6 +118,8 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
             waits.end_reserve(queue, wait, r.NotAuthorized())
         return
     reserve(queue, session, job, wait)
+    if wait.takes_turns:
+        tube.turn = job.token
     if not wait.is_subscription:
         waits.end_reserve(queue, wait, r.Jobs([waits.describe_job(queue, job)]))
         return
@@ -166,16 +182,6 @@ def detach(queue: Queue, session: ConnectionSession) -> None:
 # -- reservations -------------------------------------------------------------------------------
 
 
-def find_next_job(queue: Queue, tubes: Iterable[Tube]) -> Job | None:
-    """Return the most urgent ready job in `tubes` that can be reserved, or None."""
-    best: tuple[int, int] | None = None
-    for tube in tubes:
-        first = groups.find_next(tube)
-        if first is not None and (best is None or first < best) and not queue.is_limited(tube):
-            best = first
-    return queue.jobs[best[1]] if best is not None else None
-
-
 def reserve_and_reply(queue: Queue, session: ConnectionSession, job: Job) -> r.Reserved:
     """Reserve `job` for `session`, end its wait, and return the reply."""
     if session.waiting:
@@ -190,7 +196,9 @@ def reserve(queue: Queue, session: AnySession, job: Job, wait: Wait | None = Non
     queue.steps += queue.costs.reservation
     queue.last_token += 1
     job.token = queue.last_token
-    if tube.groups is not None:
+    if tube.groups is None:
+        tube.owes_turn = False
+    else:
         groups.job_reserved(queue, job)
     dequeue(queue, job)
     activity = queue.edit_activity(job)
@@ -226,6 +234,7 @@ def end_reservation(queue: Queue, job: Job) -> None:
     if queue.tracking.attempts.count:
         attempts.reservation_ended(queue, job)
     queue.clients.prefetched.discard(job.token)
+    queue.tracking.without_room.discard(job.id)
     queue.access.holders.pop(job.id, None)
     holder = queue.holder(job)
     if holder is not None:
@@ -238,7 +247,7 @@ def dequeue(queue: Queue, job: Job) -> None:
     state, job.state = job.state, _RESERVED
     if state is _READY:
         queue.counts.ready -= 1
-        if tube.groups is None:
+        if tube.groups is None and tube.retries is None:
             tube.ungrouped.remove(job)
         else:
             groups.remove_ready(queue, job)

@@ -171,6 +171,7 @@ class Queue:
         self.watches = 0
         self.last_id = 0
         self.activities = 0  # number of jobs that have an `Activity` of their own
+        self.ready_retries = 0
         self.last_token = 0
         self.total_jobs = 0
         self.job_timeouts = 0

@@ -170,16 +170,21 @@ class SetValue(_Operation, frozen=True, tag=30):
 class Reserve(_Operation, frozen=True, tag=2):
     """Reserve up to `count` ready jobs, the most urgent first.
 
-    If no job is ready, wait up to `timeout_ms` (indefinitely if None) for one job.
+    If no job is ready, wait up to `timeout_ms` (indefinitely if None) for one job. Within a
+    priority, the oldest job comes first, unless the tubes take turns.
     """
 
     tubes: list[str]
     count: int = 1
     timeout_ms: int | None = 0
+    takes_turns: Annotated[bool, Since(11, is_optional=True)] = False
 
 
 class Subscribe(_Operation, frozen=True, tag=3):
-    """Deliver jobs from these tubes, in the order listed. Each job uses one credit.
+    """Deliver jobs from these tubes. Each job uses one credit.
+
+    With `takes_turns`, the most urgent job comes first, and the tubes take turns within a priority.
+    Otherwise, the tubes are emptied in the order listed.
 
     `concurrency` (since feature level 7) is the number of jobs the application processes at once.
     Any others are prefetched and incur no failed attempt if the worker is lost. If it is 0, all
@@ -193,6 +198,7 @@ class Subscribe(_Operation, frozen=True, tag=3):
     credit: int
     concurrency: int = 0
     reports_start: Annotated[bool, Since(8, is_optional=True)] = False
+    takes_turns: Annotated[bool, Since(11, is_optional=True)] = False
 
 
 class Flow(_Operation, frozen=True, tag=4):
@@ -281,11 +287,15 @@ class CloseParents(_Operation, frozen=True, tag=27):
 
 
 class Release(_Operation, frozen=True, tag=7):
-    """Release jobs. A `pri` of None leaves the priority unchanged."""
+    """Release jobs. A `pri` of None leaves the priority unchanged.
+
+    With a delay or `is_snooze`, the jobs become retries. Otherwise, they keep their places.
+    """
 
     jobs: list[JobAndToken]
     delay_ms: int = 0
     pri: int | None = None
+    is_snooze: Annotated[bool, Since(11, is_optional=True)] = False
 
 
 class Fail(_Operation, frozen=True, tag=8):
@@ -295,6 +305,9 @@ class Fail(_Operation, frozen=True, tag=8):
     If neither `delay_ms` nor the policy specifies a delay, the default backoff applies: with
     `default_backoff` (since feature level 7) after each failure, and otherwise (since feature level
     10) from the second failure on. To request a delay of 0, set only `unless_backoff`.
+
+    With `lacks_room`, or after a `DeleteAndPut` of this attempt was rejected for space or quota,
+    the job is postponed without a failure (since feature level 11).
     """
 
     jobs: list[JobAndToken]
@@ -303,6 +316,7 @@ class Fail(_Operation, frozen=True, tag=8):
     unless_backoff: bool = False
     default_backoff: bool = False
     traceback: Annotated[str, Since(8, is_optional=True)] = ""
+    lacks_room: Annotated[bool, Since(11, is_optional=True)] = False
 
 
 class DeadLetter(_Operation, frozen=True, tag=23):

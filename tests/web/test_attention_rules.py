@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from raftd.jobs.workflows.groups import find_next
+from raftd.jobs.workflows.turns import find_next
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema.figures import Figures
@@ -275,7 +275,7 @@ def put_in_group(case: Case, group: str, count: int) -> None:
 
 
 def kill_next_job(case: Case) -> None:
-    id = find_next(case.machine.tubes["t"])[1]
+    id = find_next(case.machine, case.machine.tubes["t"], case.machine.now_ms).id
     case.take_job()
     case.perform(o.DeadLetter([(id, 0)]))
 

@@ -119,7 +119,7 @@ def test_finish_deletes_a_job_and_puts_its_successors_or_does_neither(listener):
     successor = {"tube": "u", "json": [1], "group": "g"}
     for body, problem in (
         ({"token": token + 1, "put": [successor]}, (409, "stale-token")),
-        ({"token": token, "put": [successor] * 2}, (429, "tube-full")),
+        ({"token": token, "put": [successor] * 2}, (413, "job-too-large")),
         ({"token": token, "put": [{**successor, "parent": 9}]}, (409, "no-waiting-parent")),
         ({"token": token, "put": [{**successor, "open_s": 9}]}, (400, "bad-request")),
     ):
@@ -189,3 +189,21 @@ def test_stored_results_are_not_a_backlog(listener):
     ):
         tubes = get(listener, f"tubes?sort=delayed&purpose={purpose}")["tubes"]
         assert [tube["name"] for tube in tubes] == names
+
+
+def test_failure_after_a_step_without_room_only_postpones_the_job(listener):
+    listener.request("PUT", "/v1/tubes/u/policy", {"max_jobs": 1})
+    put(listener)
+    listener.request("POST", "/v1/tubes/u/jobs", JOB)
+    held = {"token": listener.reserve()[0]["token"]}
+    step = {**held, "put": [{"tube": "u", **JOB}]}
+    assert listener.problem("POST", "/v1/jobs/1/finish", step) == (429, "tube-full")
+    listener.request("POST", "/v1/jobs/1/fail", {**held, "error": "full"})
+    assert {"state": "delayed", "attempts": 0}.items() <= get(listener, "jobs/1").items()
+
+
+def test_reserve_takes_turns_on_request(listener):
+    for tube in "ttuu":
+        listener.request("POST", f"/v1/tubes/{tube}/jobs", JOB)
+    jobs = listener.reserve(tubes=["t", "u"], count=4, takes_turns=True)
+    assert [job["tube"] for job in jobs] == list("tutu")

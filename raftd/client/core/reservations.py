@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from math import inf
 from random import Random
@@ -85,6 +85,10 @@ class Reservation(msgspec.Struct, eq=False):
     can_retry: bool = False
     #: Whether the program has tried a delete with successors, which a plain delete would lose.
     needs_successors: bool = False
+    #: Whether they were rejected for space or quota, so that a failure only postpones the job.
+    lacks_room: bool = False
+    #: The tubes of the reserve that has received the job. A subscription has its own.
+    reserved_from: Sequence[str] = ()
     #: Whether `on_finished` repeats a delete for whose result the cluster has no room.
     repeats_delete: bool = False
     #: Called when the reservation is lost, unless a call that finishes the job detects the loss.
@@ -175,6 +179,8 @@ class Subscription:
         self.lost_jobs: list[Reservation] = []
         #: Whether the time limit of a job starts when the program receives it.
         self.auto_start = True
+        #: Whether the tubes take turns. Otherwise, they are emptied in the listed order.
+        self.takes_turns = True
         #: Jobs that have arrived, but have not been passed to the program yet. The main thread
         #: removes jobs without a lock, so a job belongs to the caller that has removed it.
         self.ready: deque[Reservation] = deque()

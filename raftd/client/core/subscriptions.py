@@ -13,7 +13,7 @@ from raftd.client.url import HostPort
 from raftd.errors import RaftdError
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import ATTEMPTS_LEVEL
+from raftd.schema.levels import ATTEMPTS_LEVEL, TURNS_LEVEL
 
 #: The client confirms pushed jobs once they total this many bytes. Nodes stop pushing at
 #: 1 MiB of unconfirmed jobs.
@@ -68,7 +68,11 @@ class Subscriptions(ReservedJobs):
         room = subscription.prefetch - subscription.delivered - len(subscription.lost_jobs)
         credit, subscription.unsent_credit = max(0, room), min(0, room)
         subscribe = operations.Subscribe(
-            subscription.tubes, credit, subscription.concurrency, reports_start=True
+            subscription.tubes,
+            credit,
+            subscription.concurrency,
+            reports_start=True,
+            takes_turns=subscription.takes_turns and len(subscription.tubes) > 1,
         )
         # The id is needed now, because jobs can arrive before the reply.
         subscription.id = self._send_now(subscribe, now_s, reply_received)
@@ -196,6 +200,11 @@ class Subscriptions(ReservedJobs):
     def spares_prefetched(self) -> bool:
         """Whether the cluster counts no failed attempt for the prefetched jobs of a lost client."""
         return self._level >= ATTEMPTS_LEVEL
+
+    @property
+    def postpones_steps(self) -> bool:
+        """Whether the cluster counts no failed attempt for a job whose successors lack room."""
+        return self._level >= TURNS_LEVEL
 
     def find_delivered(self, subscription: Subscription) -> list[Reservation]:
         """Return the jobs that the program has received and not finished."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.allowances import COUNTED_SETS_SHARE, Usage, share_of
 from raftd.jobs.state import Queue
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL, TURNS_LEVEL
 
 
 def measure(queue: Queue, usage: Usage | None = None) -> Usage:
@@ -29,11 +29,18 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     for gateway in queue.gateways.values():
         other_bytes += len(gateway.sessions) * sizes.CONNECTION
     has_margins = queue.level >= ADMISSION_LEVEL
+    if queue.level >= TURNS_LEVEL:
+        other_bytes += (len(queue.tubes) + queue.workflows.group_count) * sizes.TURN
     # This runs after each entry, so skip the tables that are empty.
     if queue.activities:
         other_bytes += queue.activities * sizes.ACTIVITY + counts.reserved * sizes.RESERVATION
         if has_margins:
             other_bytes += queue.activities * sizes.ACTIVITY_MARGIN
+        if queue.tracking.without_room:
+            other_bytes += len(queue.tracking.without_room) * sizes.WITHOUT_ROOM
+        if retries := queue.ready_retries:
+            other_bytes += retries * sizes.READY_RETRY
+            other_bytes += min(retries, len(queue.tubes)) * sizes.TUBE_RETRIES
     if large_bytes:
         stored_bytes += (len(bodies.resident) + bodies.stored_jobs) * sizes.LARGE_BODY
     if counts.delayed:

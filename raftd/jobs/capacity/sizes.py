@@ -57,6 +57,13 @@ CANCELLED = 80
 ACTIVITY_MARGIN = 30
 TUBE_GROUPS_MARGIN = 50
 
+# Additions from feature level 11: the turn and the yield of a tube or a group, the index entries of
+# a ready retry, the indexes themselves, and the mark of a step that lacks room.
+TURN = 80
+READY_RETRY = 160
+TUBE_RETRIES = 600
+WITHOUT_ROOM = 120
+
 
 def of_body(size_bytes: int) -> int:
     """Return the memory for a body of `size_bytes`. A large body is moved to a body file."""

@@ -221,7 +221,9 @@ class MergedPages(Generic[T]):
 
     __slots__ = ("_parts",)
 
-    def __init__(self, first: KeysOfPages[T], second: SortedPages[T]) -> None:
+    def __init__(
+        self, first: SortedPages[T] | KeysOfPages[T] | MergedPages[T], second: SortedPages[T]
+    ) -> None:
         self._parts = (first, second)
 
     def __len__(self) -> int:

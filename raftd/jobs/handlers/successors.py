@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from raftd.jobs.auth import permissions
 from raftd.jobs.capacity import admission, old_levels
-from raftd.jobs.capacity.request_costs import Cost
+from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.handlers import job_operations, puts
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL, TURNS_LEVEL
 
 
 def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r.OperationReply:
@@ -33,9 +33,30 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
     else:  # only a step that is no larger than its job passes a limit
         is_started = cost.jobs <= 1 and cost.body_bytes <= len(job.body)
     if rejection := admission.admit(queue, admission.find_payer(queue, session), cost, is_started):
-        return rejection
+        can_wait = is_started and queue.level >= TURNS_LEVEL
+        return _reject(queue, job, cost, rejection) if can_wait else rejection
     first_id = queue.last_id + 1
     for put in step.puts:
         puts.insert_jobs(queue, session, queue.tube(put.tube), put)
     job_operations.delete(queue, session, *step.job, step.result)
     return r.InsertedMany(first_id, cost.jobs, False)
+
+
+def _reject(queue: Queue, job: Job, cost: Cost, rejection: Rejection) -> Rejection:
+    """Return the reply to a step that was not admitted, and record if it only has to wait."""
+    if type(rejection) is r.JobTooBig or not _can_ever_fit(queue, job, cost):
+        return r.JobTooBig()
+    queue.tracking.without_room.add(job.id)
+    return rejection
+
+
+def _can_ever_fit(queue: Queue, job: Job, cost: Cost) -> bool:
+    """Return whether the successors of `job` would fit in their tubes without any other job."""
+    for name, (jobs, size_bytes) in cost.growth.items():
+        if name == job.tube.name:  # the growth excludes the room that the job frees
+            jobs, size_bytes = jobs + 1, size_bytes + len(job.body)
+        tube = queue.tubes.get(name)
+        policy = tube.policy if tube is not None else None
+        if policy is not None and (0 < policy.max_jobs < jobs or 0 < policy.max_bytes < size_bytes):
+            return False
+    return True

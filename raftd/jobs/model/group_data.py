@@ -1,4 +1,4 @@
-"""The data of a tube's groups. `workflows/groups.py` updates it, and chooses whose turn it is."""
+"""The data of a tube's groups. `workflows/groups.py` updates it."""
 
 from __future__ import annotations
 
@@ -14,6 +14,9 @@ from raftd.schema.policy import NO_POLICY, Policy
 LARGE_GROUP_JOBS = 16
 #: Maximum number of groups that are compared to find the largest.
 MAX_COMPARED_GROUPS = 20_000
+
+#: The key of a ready job in its line. It begins with the priority and ends with the id.
+Place = tuple[int, int] | tuple[int, float, int, int]
 
 
 class GroupRules(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -38,22 +41,24 @@ class Group(Struct, gc=False):
     group was created or last served. `held_by` is the id of the dead or buried job that stops the
     group, or 0.
 
-    `ready` has the ready jobs as (priority, id). `line` has the jobs that have become due and have
-    not stopped, as (position, id). Both are kept under all rules, so that a change of the policy
-    takes constant time for each group. `head` is the group's item in `TubeGroups.heads`, and
-    `blocked` the number of ready jobs that its rules withhold.
+    `ready` has the places of the ready jobs. `line` has the jobs that have become due and have not
+    stopped, as (position, id). Both are kept under all rules, so that a change of the policy takes
+    constant time for each group. `head` is the group's item in `TubeGroups.heads`, and `blocked`
+    the number of ready jobs that its rules withhold. The last two fields are as in `Tube`.
     """
 
     name: str
     rules: GroupRules
     turn: int
     held_by: int
-    ready: SortedPages[tuple[int, int]]
+    ready: SortedPages[Place]
     line: SortedPages[tuple[int, int]]
     jobs: int = 0
     reserved: int = 0
     blocked: int = 0
     head: tuple[int, int, int] | None = None
+    yield_until_ms: int = 0
+    owes_turn: bool = False
 
 
 class Member(Struct, gc=False):
@@ -78,7 +83,7 @@ class TubeGroups:
         self.large: dict[str, Group] = {}
         #: The ready jobs of all groups, as (priority, id).
         self.ready: SortedPages[tuple[int, int]] = SortedPages()
-        #: The next job of each group that is not blocked, as (priority, turn, id).
+        #: The first job of each group that is not blocked, as (priority, turn, id).
         self.heads: SortedPages[tuple[int, int, int]] = SortedPages()
         self.blocked = 0
         self.last_position = 0

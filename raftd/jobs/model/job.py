@@ -63,6 +63,7 @@ class Activity(Struct, gc=False):
     """The fields of a job that are 0 until it is delayed or reserved.
 
     `delay_ms` is the last delay, and `holder` is the session of the last reservation.
+    `retry_since_ms` is the log time at which the last attempt of a retry ended.
     """
 
     delay_ms: int = 0
@@ -72,6 +73,7 @@ class Activity(Struct, gc=False):
     releases: int = 0
     buries: int = 0
     kicks: int = 0
+    retry_since_ms: int = 0
 
 
 #: Shared by all jobs without activity, and never modified (`Queue.edit_activity`).
@@ -132,6 +134,11 @@ class Job(Struct, gc=False, order=True):
     def failures(self) -> int:
         """Number of failed attempts."""
         return self.started_attempts - (self.state is JobState.RESERVED)
+
+    @property
+    def is_retry(self) -> bool:
+        """Whether the job shares its time with the other jobs (`workflows/turns.py`)."""
+        return self.activity.retry_since_ms != 0
 
     @property
     def burial_position(self) -> int:

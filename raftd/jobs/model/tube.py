@@ -11,9 +11,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from raftd.jobs.containers.sorted_pages import KeysOfPages, MergedPages, SortedPages
-from raftd.jobs.model.group_data import (
-    TubeGroups,
-)
+from raftd.jobs.model.group_data import Place, TubeGroups
 from raftd.schema.policy import Policy
 
 #: Jobs as sorted (key, job id) pairs.
@@ -71,13 +69,27 @@ class Lease(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     timer_ms: int = 0
 
 
+class Retries(Struct, gc=False):
+    """The ready retries of a tube that belong to no group, as (priority, id) and by place."""
+
+    ready: JobIndex
+    line: SortedPages[Place]
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class Tube:
     """A named queue. It exists as long as something refers to it."""
 
     name: str
-    #: The ready jobs that belong to no group.
+    #: The ready jobs that belong to no group, except for the `retries`.
     ungrouped: SortedPages[ReadyJob] = field(default_factory=SortedPages)
+    retries: Retries | None = None
+    #: Log time until which the `retries` yield to the other jobs of their priority.
+    yield_until_ms: int = 0
+    #: Whether they yield beyond that time, because no job has been reserved since they began to.
+    owes_turn: bool = False
+    #: The token of the last job for a worker whose tubes take turns.
+    turn: int = 0
     groups: TubeGroups | None = None
     delayed: JobIndex = field(default_factory=SortedPages)  # (due_ms, id)
     #: (burial_key, id)
@@ -111,8 +123,13 @@ class Tube:
     @property
     def ready(self) -> ReadableIndex:
         """The ready jobs, including the blocked ones, as (priority, id)."""
-        keys = KeysOfPages(self.ungrouped, PRI_AND_ID)
+        keys = self.ready_without_group
         return keys if self.groups is None else MergedPages(keys, self.groups.ready)
+
+    @property
+    def ready_without_group(self) -> ReadableIndex:
+        keys = KeysOfPages(self.ungrouped, PRI_AND_ID)
+        return keys if self.retries is None else MergedPages(keys, self.retries.ready)
 
     @property
     def blocked(self) -> int:
@@ -122,8 +139,10 @@ class Tube:
     @property
     def unblocked(self) -> int:
         """Number of ready jobs that are not blocked."""
-        groups = self.groups
-        return len(self.ungrouped) + (len(groups.ready) - groups.blocked if groups else 0)
+        count, groups = self.ungrouped.count, self.groups
+        if self.retries is not None:
+            count += self.retries.ready.count
+        return count + (len(groups.ready) - groups.blocked if groups else 0)
 
     @property
     def counts(self) -> Counts:

@@ -1,8 +1,8 @@
 """The rule for attempts that do not finish (docs/reference/rules.md: Failed attempts).
 
 An attempt that starts and does not finish is a failure, counted once with its error, unless its
-handler handed the job back or its worker was told to stop. A job that keeps failing waits longer
-each time, so that the jobs behind it run (I62).
+handler handed the job back, its next step lacked room, or its worker was told to stop. A job that
+keeps failing waits longer each time (I62).
 
 Callers state only the cause. `end_attempt` decides whether the attempt has failed and how long the
 job waits, and `retries.py` then applies the tube's policy.
@@ -25,13 +25,14 @@ from raftd.jobs.policies import records, retries
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
+from raftd.jobs.workflows import turns
 from raftd.limits import (
     MAX_ERROR_LENGTH,
     MAX_FAILED_ATTEMPT_LENGTH,
     MAX_FAILED_ATTEMPTS,
     MAX_TRACEBACK_LENGTH,
 )
-from raftd.schema.levels import BACKOFF_LEVEL, BUDGETS_LEVEL, FAILURES_LEVEL
+from raftd.schema.levels import BACKOFF_LEVEL, BUDGETS_LEVEL, FAILURES_LEVEL, TURNS_LEVEL
 from raftd.schema.policy import NO_POLICY
 
 
@@ -39,6 +40,8 @@ class Cause(Enum):
     """The reason why a reservation ends although its job is neither deleted nor buried."""
 
     RELEASED = auto()  # the handler handed the job back
+    SNOOZED = auto()  # the handler asked for another attempt
+    NO_ROOM = auto()  # the handler reported an error, because its next step lacked space or quota
     FAILED = auto()  # the handler reported an error
     REJECTED = auto()  # the handler declared the job dead
     STOPPED = auto()  # the worker or its node shut down gracefully
@@ -70,6 +73,7 @@ _EVENTS = {
 _DEFAULT_EVENTS = (JobEventKind.FAILED, JobEventKind.RELEASED)
 #: The causes that beanstalkd also detects. It requeues the job immediately.
 _BEANSTALKD_CAUSES = (Cause.DISCONNECTED, Cause.TIME_TO_RUN)
+_POSTPONING_CAUSES = (Cause.SNOOZED, Cause.NO_ROOM)
 
 
 def end_attempt(
@@ -92,8 +96,13 @@ def end_attempt(
     if cause is Cause.TIME_TO_RUN or cause is Cause.TIME_LIMIT:
         waits.job_timed_out(queue, job)
     reservations.end_reservation(queue, job)
+    is_retry = (is_failure and not is_as_in_beanstalkd) or cause in _POSTPONING_CAUSES
+    if is_retry and queue.level >= TURNS_LEVEL:
+        turns.make_retry(queue, job, run_ms)
 
     if not is_failure:
+        if cause is Cause.NO_ROOM:
+            report = _postpone(queue, job, report)
         # beanstalkd's `stats-job` shows no release here, but hiding it takes memory.
         if is_as_in_beanstalkd and not queue.is_memory_low:
             queue.edit_policy_record(job).ignored_attempts += 1
@@ -120,6 +129,24 @@ def end_attempt(
     retries.job_failed(queue, job, delay_ms, failure_event, report.sender)
 
 
+def _postpone(queue: Queue, job: Job, report: Report) -> Report:
+    """Store the reason why a job is postponed, and return the report with its delay."""
+    store_error(queue, job.id, report.owner, report.error)
+    count = job.activity.releases + 1
+    delay_ms = report.delay_ms or retries.backoff_ms(retries.NO_ROOM_BACKOFF, job.id, count)
+    job.activity.delay_ms = delay_ms
+    return report._replace(delay_ms=delay_ms)
+
+
+def find_reported_cause(queue: Queue, job: Job, lacks_room: bool) -> Cause:
+    """Return the cause of an error that the worker reports. `lacks_room` is as in `Fail`."""
+    lacks_room |= job.id in queue.tracking.without_room
+    # A job with a single attempt must not run twice.
+    can_repeat = (job.tube.policy or NO_POLICY).max_attempts != 1
+    is_postponed = lacks_room and can_repeat and queue.level >= TURNS_LEVEL
+    return Cause.NO_ROOM if is_postponed else Cause.FAILED
+
+
 def ttr_expired(queue: Queue, job: Job) -> None:
     """End the attempt of a job that was not touched in time."""
     queue.edit_activity(job).timeouts += 1
@@ -137,7 +164,7 @@ def time_limit_expired(queue: Queue, job: Job) -> None:
 
 
 def _is_failure(queue: Queue, job: Job, holder: AnySession | None, cause: Cause) -> bool:
-    if cause is Cause.RELEASED or cause is Cause.STOPPED:
+    if cause is Cause.RELEASED or cause is Cause.STOPPED or cause in _POSTPONING_CAUSES:
         return False
     if cause is Cause.FAILED or cause is Cause.REJECTED:
         return True

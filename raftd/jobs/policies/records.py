@@ -12,7 +12,7 @@ from raftd.jobs.policies.retained_results import (
     FinishedJob,
 )
 from raftd.jobs.state import Queue
-from raftd.jobs.workflows import groups
+from raftd.jobs.workflows import groups, turns
 from raftd.schema.levels import (
     BUDGETS_LEVEL,
     DEPARTURES_LEVEL,
@@ -143,6 +143,7 @@ def move_job(queue: Queue, job: Job, target: Tube) -> None:
     is_dead = record.dead_reason != ""
     _update_counts(job.tube, job, -1, is_dead)
     groups.move(queue, job, target)
+    turns.end_retries(job)
     queue.observer.job_moved(job.tube, target)
     job.tube = target
     _update_counts(target, job, 1, is_dead)

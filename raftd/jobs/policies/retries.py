@@ -21,6 +21,8 @@ from raftd.schema.policy import THOUSANDTHS, DeadReason, Policy
 _JITTER = 100
 #: The delays that `Fail.default_backoff` selects. From feature level 10 on, only the first applies.
 DEFAULT_BACKOFF = Policy(backoff_ms=(100,), backoff_factor=2 * THOUSANDTHS, backoff_max_ms=10_000)
+#: The delays of a job whose next step lacks room. Each attempt repeats its work in vain.
+NO_ROOM_BACKOFF = replace(DEFAULT_BACKOFF, backoff_ms=(1_000,), backoff_max_ms=60_000)
 #: The longest default delay after a short attempt. It exceeds the time that a worker needs to
 #: restart, and the time in which it tries thousands of other failing jobs.
 _MAX_DEFAULT_DELAY_MS = 3_600_000

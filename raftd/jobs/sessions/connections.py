@@ -18,6 +18,7 @@ from raftd.jobs.policies.failures import Cause, Report
 from raftd.jobs.sessions import clients
 from raftd.jobs.state import Queue
 from raftd.jobs.step_budget import COSTS_BEFORE_LEVEL_2
+from raftd.jobs.workflows import turns
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -94,7 +95,7 @@ def reserve(queue: Queue, session: ConnectionSession, reserve: c.Reserve) -> r.R
         watched = permissions.permitted_tubes(queue, session)
         if not watched:
             return r.NotAuthorized()
-    job = reservations.find_next_job(queue, watched)
+    job = turns.choose_job(queue, watched, False)
     if job is not None:
         return reservations.reserve_and_reply(queue, session, job)
     deadline_soon_ms = _find_deadline_soon(queue, session)

@@ -29,7 +29,8 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
     for tubes in _pop_in_steps(queue.tubes):
         for tube in tubes:
             tube.waiters.clear()
-            for jobs in (tube.ungrouped, tube.delayed, tube.buried):
+            retries = (tube.retries.ready, tube.retries.line) if tube.retries else ()
+            for jobs in (tube.ungrouped, tube.delayed, tube.buried, *retries):
                 yield from jobs.clear_in_steps()
             if tube.groups is not None:
                 yield from _clear_groups(tube.groups)

@@ -90,6 +90,8 @@ class Tracking:
         )
         #: Ids of the reserved jobs that have been cancelled.
         self.cancelled: set[int] = set()
+        #: Ids of the reserved jobs whose successors were rejected for space or quota.
+        self.without_room: set[int] = set()
         self.endings = Endings()
         #: The number of jobs that have left the queue since feature level 10.
         self.departures = dict.fromkeys(Departure, 0)

@@ -1,4 +1,4 @@
-"""Groups: whose turn it is, and the transitions of their jobs.
+"""Groups: which of them are blocked, and the transitions of their jobs.
 
 Callers skip the transitions if the job's tube has no groups. Each transition updates the job's
 group and then calls `_refresh`, which alone decides whether the group is blocked. Only the next job
@@ -17,6 +17,7 @@ from raftd.jobs.model.group_data import LARGE_GROUP_JOBS, Group, GroupRules, Mem
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import Queue
+from raftd.jobs.workflows import turns
 from raftd.schema.levels import DEPARTURES_LEVEL, WORKFLOW_ENDINGS_LEVEL
 
 #: The position of a job that returns to the group that it held, or is put back.
@@ -29,21 +30,6 @@ def _groups(tube: Tube) -> TubeGroups:
     return tube.groups
 
 
-def find_next(tube: Tube) -> tuple[int, int] | None:
-    """Return the (priority, id) of the ready job whose turn it is, or None."""
-    job = tube.ungrouped.min()
-    first = (job.pri, job.id) if job is not None else None
-    return first if tube.groups is None else select_next(tube.groups, first)
-
-
-def select_next(groups: TubeGroups, ungrouped: tuple[int, int] | None) -> tuple[int, int] | None:
-    """Return the (priority, id) of the next job, given the first job without a group."""
-    head = groups.heads.min()
-    if head is None or (ungrouped and (ungrouped[0], groups.turn, ungrouped[1]) < head):
-        return ungrouped
-    return head[0], head[2]
-
-
 def _refresh(queue: Queue, tube: Tube, group: Group) -> None:
     """Recompute which job of the group is next, and how many are blocked."""
     rules, ready = group.rules, group.ready.count
@@ -51,7 +37,7 @@ def _refresh(queue: Queue, tube: Tube, group: Group) -> None:
     if not rules.is_ordered:
         available = min(ready, rules.concurrency - group.reserved) if rules.concurrency else ready
         if available > 0 and (first := group.ready.min()):
-            head = (first[0], group.turn, first[1])
+            head = (first[0], group.turn, first[-1])
     elif ready and not group.reserved and not group.held_by and (oldest := group.line.min()):
         job = queue.jobs[oldest[1]]
         if job.state is _READY:
@@ -86,7 +72,7 @@ def is_blocked(queue: Queue, job: Job) -> bool:
     if group.rules.is_ordered:
         return group.head[2] != job.id
     available = group.ready.count - group.blocked
-    return group.blocked > 0 and (job.pri, job.id) >= group.ready.at(available)
+    return group.blocked > 0 and turns.to_place(job) >= group.ready.at(available)
 
 
 # -- groups -------------------------------------------------------------------------------------
@@ -217,7 +203,7 @@ def restore(queue: Queue, job: Job, name: str, position: int, holds: str) -> Non
         member.group.line.add((position, job.id))
     member.group.reserved += job.state is JobState.RESERVED
     if job.state is _READY:
-        job.tube.ungrouped.remove(job)
+        turns.remove_ungrouped(queue, job)
         add_ready(queue, job)
     else:
         _refresh(queue, job.tube, member.group)
@@ -225,27 +211,28 @@ def restore(queue: Queue, job: Job, name: str, position: int, holds: str) -> Non
 
 def add_ready(queue: Queue, job: Job) -> None:
     """Add a job to the ready jobs of its tube."""
-    tube, item = job.tube, (job.pri, job.id)
-    member = queue.workflows.members.get(job.id)
+    tube, member = job.tube, queue.workflows.members.get(job.id)
     if member is None:
-        tube.ungrouped.add(job)
+        turns.add_ungrouped(queue, job)
         return
     if not member.position:
         _enter_line(queue, job, member)
+    item, is_retry = (job.pri, job.id), job.is_retry
     _groups(tube).ready.add(item)
-    member.group.ready.add(item)
+    member.group.ready.add(turns.to_place(job) if is_retry else item)  # sharing saves memory
+    queue.ready_retries += is_retry
     _refresh(queue, tube, member.group)
 
 
 def remove_ready(queue: Queue, job: Job) -> None:
     """Remove a job from the ready jobs of its tube. It keeps its place in its group's line."""
-    tube, item = job.tube, (job.pri, job.id)
-    member = queue.workflows.members.get(job.id)
+    tube, member = job.tube, queue.workflows.members.get(job.id)
     if member is None:
-        tube.ungrouped.remove(job)
+        turns.remove_ungrouped(queue, job)
         return
-    _groups(tube).ready.remove(item)
-    member.group.ready.remove(item)
+    _groups(tube).ready.remove((job.pri, job.id))
+    member.group.ready.remove(turns.to_place(job))
+    queue.ready_retries -= job.is_retry
     _refresh(queue, tube, member.group)
 
 
@@ -256,9 +243,9 @@ def job_reserved(queue: Queue, job: Job) -> None:
     """
     member = queue.workflows.members.get(job.id)
     if member is None:
-        _groups(job.tube).turn = job.token
+        _groups(job.tube).turn, job.tube.owes_turn = job.token, False
         return
-    member.group.turn = job.token
+    member.group.turn, member.group.owes_turn = job.token, False
     member.group.reserved += 1
     if job.state is not _READY:
         if not member.position:

@@ -25,7 +25,7 @@ from raftd.jobs.queries import Query
 from raftd.jobs.sessions.waits import find_running_since_ms
 from raftd.jobs.tracking import attempts
 from raftd.jobs.workflows import parents_and_replacements
-from raftd.jobs.workflows.groups import find_next
+from raftd.jobs.workflows.turns import find_next
 from raftd.limits import MAX_CHILDREN_SCANNED, MAX_CLOCK_SKEW_MS, MAX_COUNTED_JOBS
 from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.state import NodeState
@@ -122,12 +122,10 @@ def _find_next(view: _View, read: w.NextRequest) -> w.JobFound:
     tube = view.machine.tubes.get(read.tube)
     if tube is None:
         return w.JobFound(None)
-    queues = {
-        "ready": lambda: find_next(tube),
-        "delayed": tube.delayed.min,
-        "buried": tube.buried.min,
-    }
-    first = queues[read.state]() if read.state in queues else None
+    if read.state == "ready":
+        return _to_job_reply(view, find_next(view.machine, tube, view.now_ms))
+    queues = {"delayed": tube.delayed, "buried": tube.buried}
+    first = queues[read.state].min() if read.state in queues else None
     return _to_job_reply(view, view.machine.jobs[first[1]] if first is not None else None)
 
 

@@ -128,7 +128,8 @@ class ChangedJobs(Struct):
 
 class Reserve(s.Input):
     """The tubes to reserve jobs from, the maximum number of jobs, and how long to wait for the
-    first. The job with the highest priority in any of the tubes comes first."""
+    first. The job with the highest priority in any of the tubes comes first. Within a priority,
+    that is the oldest job, unless `takes_turns` makes the tubes take turns."""
 
     tubes: Annotated[list[TubeName], Meta(min_length=1, max_length=MAX_TUBES_PER_REQUEST)] = field(
         default_factory=lambda: ["default"]
@@ -145,6 +146,7 @@ class Reserve(s.Input):
         ),
     ] = 1
     timeout_s: s.LongPollTimeout = 0
+    takes_turns: bool = False
 
 
 class Reservation(Struct):
@@ -260,7 +262,7 @@ class JobApi(QueueApi):
                 fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.expected_job_size)
                 wanted = min(options.count - len(found), fitting, MAX_JOBS_PER_RESERVE)
                 operation = operations.Reserve(
-                    options.tubes, 1 if timeout_ms else wanted, timeout_ms
+                    options.tubes, 1 if timeout_ms else wanted, timeout_ms, options.takes_turns
                 )
                 batch = await exchange.reserve(operation)
                 for reserved in batch:

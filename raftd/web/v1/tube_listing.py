@@ -18,10 +18,9 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from raftd.common.clock import Clock
-from raftd.jobs.containers.sorted_pages import KeysOfPages
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
-from raftd.jobs.model.tube import PRI_AND_ID, Tube
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.workflows.groups import is_blocked
 from raftd.limits import MIN_ENDLESS_PAUSE_MS
 from raftd.node.monitoring.history import NodeHistory
@@ -259,7 +258,7 @@ def find_oldest_ready(machine: StateMachine, tube: Tube) -> Job | None:
     """
     indexes: list[Any] = [tube.ready]
     if tube.groups is not None and tube.blocked:
-        indexes += [KeysOfPages(tube.ungrouped, PRI_AND_ID), tube.groups.heads]
+        indexes += [tube.ready_without_group, tube.groups.heads]
     oldest: Job | None = None
     for index in indexes:
         first = index.min()

@@ -11,7 +11,7 @@ from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.workflows.groups import find_next
+from raftd.jobs.workflows.turns import find_next
 from raftd.limits import (
     ENDLESS_PAUSE_MS,
     MAX_JOBS_PER_OPERATION,
@@ -226,10 +226,14 @@ class TubeApi(QueueApi):
 
         def find(machine: StateMachine, now_ms: int) -> Job:
             tube = find_tube(machine, name)
-            first = find_next(tube) if state == "ready" else get_queue(tube, state).min()
-            if first is None:
+            if state == "ready":
+                job = find_next(machine, tube, now_ms)
+            else:
+                first = get_queue(tube, state).min()
+                job = machine.jobs[first[1]] if first is not None else None
+            if job is None:
                 raise Rejected("no-such-job", f"The tube {name!r} has no {state} job.")
-            return machine.jobs[first[1]]
+            return job
 
         return await self._peek_job(request, find)
 

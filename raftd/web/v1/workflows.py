@@ -218,4 +218,7 @@ class WorkflowApi(QueueApi):
                 raise self._explain(request, "stale-token", Right.WORK)
             case r.NotFound():
                 raise Rejected("no-waiting-parent")
+            case r.JobTooBig():
+                detail = "The successors exceed the limits of their tube, or the memory limit."
+                raise Rejected("job-too-large", detail)
         raise explain_no_room(reply)

@@ -79,7 +79,7 @@ def test_delete_puts_all_successors_or_none(raftd, queue, tube):
     job = json.loads(raftd(f"reserve {tube} --json").stdout)
     Path("body").write_bytes(b"\xff")
     delete = f"delete {job['id']} --token {job['token']} --group g --put {tube}.next a"
-    assert "full" in raftd(f"{delete} --put {tube}.next b --put {tube}.next c", 1).stderr
+    assert "never fit" in raftd(f"{delete} --put {tube}.next b --put {tube}.next c", 1).stderr
     ids = raftd(f"{delete} --put-file {tube}.next body").stdout.split()
     assert "is not reserved" in raftd(delete, 1).stderr
     found = [(str(job.id), job.body, job.group) for job in queue.find(f"{tube}.next")]

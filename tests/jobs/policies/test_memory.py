@@ -101,6 +101,25 @@ def store_values(queue):
         queue.request(o.Put("results;celery", [job], unique=unique, ttl_ms=60_000), later=1)
 
 
+def snooze(queue, **options):
+    put(queue, **options)
+    for _ in range(COUNT // 100):
+        queue.request(o.Release(queue.take(count=100), 1))
+    queue.later(1)
+
+
+def take_turns(queue, rounds, **options):
+    """Give many tubes a turn and a retry that yields. After 3 rounds, the retries are gone."""
+    perform_all(queue, lambda name: o.Put(name, [JOB], **options))
+    perform_all(queue, o.Declare)
+    for id in IDS:
+        for round in range(rounds):
+            queue.request(o.Reserve([f"name-{id}"], takes_turns=True))
+            queue.request(
+                o.Release([(id, 0)], is_snooze=True) if round < 2 else o.Delete([(id, 0)])
+            )
+
+
 def reach_limit(queue):
     queue.entry(c.MemoryLimit(queue.machine.usage.queue_bytes, 1))
 
@@ -117,6 +136,14 @@ FILLS = {
     "time limits": lambda queue: put(queue, time_limit_ms=5_000),
     "reserved jobs": reserve,
     "released jobs": lambda queue: queue.request(o.Release(reserve(queue), 0, None)),
+    "retries": snooze,
+    "retries in a group": lambda queue: snooze(queue, group="name"),
+    "steps without room": lambda queue: queue.machine.tracking.without_room.update(
+        id for id, _ in reserve(queue)
+    ),
+    "tubes with a retry": lambda queue: take_turns(queue, 2),
+    "groups with a retry": lambda queue: take_turns(queue, 2, group="name"),
+    "tubes with a turn": lambda queue: take_turns(queue, 3),
     "progress": lambda queue: queue.request(o.ReportProgress(reserve(queue), 0.5, "p" * 200)),
     "cancelled jobs": lambda queue: queue.request(o.CancelJobs([id for id, _ in reserve(queue)])),
     "buried jobs": lambda queue: queue.request(o.Bury(reserve(queue), 0)),

@@ -48,18 +48,23 @@ def test_a_lost_reservation_creates_no_successor():
 
 @pytest.mark.parametrize(
     ("tubes", "options", "reply"),
-    [(("mail", "other", "other"), {}, r.TubeFull()), (("other",), {"parent": 9}, r.NotFound())],
+    [
+        (("mail", "full"), {}, r.TubeFull()),
+        (("mail", "other", "other"), {}, r.JobTooBig()),
+        (("other",), {"parent": 9}, r.NotFound()),
+    ],
 )
 def test_a_rejected_step_changes_nothing(tubes, options, reply):
-    queue, job = with_reserved_job(other=Policy(max_jobs=1))
+    queue, job = with_reserved_job(other=Policy(max_jobs=1), full=Policy(max_jobs=1))
+    queue.add(tube="full")
     assert queue.request(step(job, *tubes, **options)) == reply
-    assert (list(queue.machine.jobs), queue.where(1)) == ([1], ("mail", "reserved"))
+    assert (list(queue.machine.jobs), queue.where(1)) == ([1, 2], ("mail", "reserved"))
 
 
 def test_a_step_that_does_not_grow_a_full_tube_is_accepted():
     queue, job = with_reserved_job()
     queue.add(count=2)
-    queue.set(mail=Policy(max_jobs=1))
+    queue.set(mail=Policy(max_jobs=2))
     assert queue.request(step(job, "mail", "mail")) == r.TubeFull()
     assert queue.request(step(job, "mail")) == r.InsertedMany(4, 1, False)
 

@@ -15,7 +15,7 @@ from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.session import ConnectionSession
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.tracking.job_details import AttemptState
-from raftd.jobs.workflows.groups import find_next
+from raftd.jobs.workflows.turns import find_next
 from raftd.lab.sim.model import budgets, dependencies, groups, policies
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.model.sessions import unfinished
@@ -24,7 +24,7 @@ from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
 _STATES = ("ready", "delayed", "reserved", "buried")
 _JOB_COUNTERS = ("reserves", "timeouts", "releases", "buries", "kicks")
 _DETAILS = ("headers", "time_limit", "traceback", "failures")
-_ATTEMPT = ("started", "fails_at", "progress")
+_ATTEMPT = ("started", "fails_at", "progress", "lacks room")
 _URGENT_PRI = 1024
 _WAIT_FIELDS = (
     "request_id",
@@ -38,6 +38,7 @@ _WAIT_FIELDS = (
     "concurrency",
     "recent_timeouts",
     "reports_start",
+    "takes_turns",
 )
 
 Description = dict[Any, Any]
@@ -62,6 +63,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             else None,
             "token": job.token,
             "counts": [getattr(job.activity, name) for name in _JOB_COUNTERS],
+            "retry since": job.activity.retry_since_ms,
             "policy record": list(msgspec.structs.astuple(machine.policy_record(job))),
             "attempts": machine.attempts(job),
             "user": machine.access.holders.get(job.id, ""),
@@ -97,6 +99,8 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "put, deleted": [tube.total_jobs, tube.cmd_delete],
             "using, watching": [tube.using, tube.watching],
             "groups": _describe_groups(tube),
+            "turn, yields": [tube.turn, (tube.yield_until_ms, tube.owes_turn)],
+            "next": (job := find_next(machine, tube, machine.now_ms)) and job.id,
         }
         for tube in machine.tubes.values()
     }
@@ -145,6 +149,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
                         wait.concurrency,
                         session.recent_timeouts.get(wait.request_id, 0),
                         wait.reports_start,
+                        wait.takes_turns,
                         list(wait.unfinished),
                     ),
                 ]
@@ -195,7 +200,9 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         "tubes with waiters and ready jobs": [
             tube.name
             for tube in machine.tubes.values()
-            if tube.waiters and find_next(tube) and not machine.is_limited(tube)
+            if tube.waiters
+            and find_next(machine, tube, machine.now_ms)
+            and not machine.is_limited(tube)
         ],
         "watches": machine.watches,
         "undispatched": list(machine.undispatched),
@@ -271,13 +278,14 @@ def _describe_groups(tube: Tube) -> list[Any] | None:
         [
             name,
             group.turn,
+            (group.yield_until_ms, group.owes_turn),
             list(msgspec.structs.astuple(group.rules)),
             group.held_by,
             [id for _, id in group.line],
         ]
         for name, group in tube.groups.by_name.items()
     ]
-    return [tube.blocked, (find_next(tube) or (0, 0))[1], tube.groups.turn, rows]
+    return [tube.blocked, tube.groups.turn, rows]
 
 
 def _describe_model_groups(model: Model, tube: str) -> list[Any] | None:
@@ -287,14 +295,14 @@ def _describe_model_groups(model: Model, tube: str) -> list[Any] | None:
         [
             name,
             group["turn"],
+            group.get("yields", (0, False)),
             group["rules"],
             _to_id(groups.find_holder(model, tube, name)),
             list(map(_to_id, groups.find_line(model, tube, name))),
         ]
         for name, group in model.groups[tube]["by name"].items()
     ]
-    next_id = _to_id(groups.find_next(model, [tube]))
-    return [groups.count_blocked(model, tube), next_id, model.groups[tube]["turn"], rows]
+    return [groups.count_blocked(model, tube), model.groups[tube]["turn"], rows]
 
 
 def _to_id(job: dict[str, Any] | None) -> int:
@@ -304,7 +312,7 @@ def _to_id(job: dict[str, Any] | None) -> int:
 def _describe_attempt(machine: StateMachine, job: Job) -> list[Any]:
     attempt = machine.tracking.attempts.get(job.id) or AttemptState(job.deadline_ms - job.ttr_ms)
     progress = None if attempt.progress is None else [attempt.progress, attempt.progress_text]
-    return [attempt.started_ms, attempt.limit_ms, progress]
+    return [attempt.started_ms, attempt.limit_ms, progress, job.id in machine.tracking.without_room]
 
 
 def _has_holder(machine: StateMachine, job: Job) -> bool:
@@ -318,6 +326,7 @@ def describe_model(model: Model) -> list[Description]:
     jobs = {
         id: {
             **{key: job[key] for key in ("tube", "pri", "ttr", "body", "state", "token")},
+            "retry since": job["retry since"],
             "deadline": job["deadline"] if job["state"] in ("delayed", "reserved") else None,
             "buried since": job["buried since"] if job["state"] == "buried" else None,
             "holder": job["holder"] if job["state"] == "reserved" else None,
@@ -465,6 +474,8 @@ def _describe_tube(model: Model, name: str) -> Description:
         if name in model.policies
         else None,
         "groups": _describe_model_groups(model, name),
+        "turn, yields": [model.turns.get(name, 0), model.yields.get(name, (0, False))],
+        "next": (job := groups.find_next(model, [name])) and job["id"],
         "put, deleted": [model.puts.get(name, 0), model.deletes.get(name, 0)],
         "using, watching": [
             sum(session["used"] == name and bool(session["watched"]) for session in sessions),

@@ -352,7 +352,7 @@ class _HandBackCheck:
             owed.update(job for job in self._pushed[session, args[0]] if job[1] not in exempt)
         elif tag in (sessions.RELEASE, sessions.FAIL, sessions.BURY, sessions.DEAD_LETTER):
             jobs = owed.intersection(map(tuple, args[0]))
-            if jobs and (tag, *args[1:]) != (sessions.RELEASE, 0, None):
+            if jobs and (tag, *args[1:]) != (sessions.RELEASE, 0, None, False)[: len(args)]:
                 self._problems.append(f"I57: jobs are handed back with operation {[tag, *args]}")
             owed -= jobs
 
@@ -627,9 +627,9 @@ def _match_commands(
 
 
 def _to_required_fields(operation: list[Any] | None) -> Any:
-    """Remove the fields that a gateway can omit. Older clusters do not get `reports_start`."""
-    is_subscribe = operation is not None and operation[0] == sessions.SUBSCRIBE
-    return _without_unused_fields(operation[:4] if operation and is_subscribe else operation)
+    """Remove the fields that a gateway can omit, because older clusters do not get them."""
+    counts = {sessions.SUBSCRIBE: 4, sessions.RESERVE: 4, sessions.RELEASE: 4, sessions.FAIL: 7}
+    return _without_unused_fields(operation and operation[: counts.get(operation[0])])
 
 
 def _without_unused_fields(value: Any) -> Any:

@@ -205,12 +205,13 @@ class SimSession:
                         [tube, "tube0" if x % 3 else _REPLIES][: 1 + y % 2],
                         1 + z % 3,
                         _WAITS_MS[y % len(_WAITS_MS)],
+                        takes_turns=z % 4 == 0,
                     )
                 )
             case "subscribe" if self._subscription is None:
-                self._subscription = Subscription(
-                    [tube], 1 + y % 4, lambda: None, concurrency=1 + z % 2
-                )
+                tubes = [tube, "tube0", "tube1"][: 1 + z // 2 % 3]
+                self._subscription = Subscription(tubes, 1 + y % 4, lambda: None, 1 + z % 2)
+                self._subscription.takes_turns = z % 7 != 0
                 self.core.subscribe(self._subscription, self._now_s)
             case "subscribe" if self._subscription is not None and y % 4 == 0:
                 self.core.unsubscribe(self._subscription, self._now_s)
@@ -411,8 +412,15 @@ class SimSession:
         choices: tuple[operations.JobsOperation, ...] = (
             operations.Delete([reserved.key], b"done"),
             operations.Delete([reserved.key]),
-            operations.Release([reserved.key], _DELAYS_MS[z % 4]),
-            operations.Fail([reserved.key], _DELAYS_MS[z % 4], "it failed", z % 5 == 0, z % 3 != 0),
+            operations.Release([reserved.key], _DELAYS_MS[z % 4], is_snooze=z % 3 == 0),
+            operations.Fail(
+                [reserved.key],
+                _DELAYS_MS[z % 4],
+                "it failed",
+                z % 5 == 0,
+                z % 3 != 0,
+                lacks_room=z % 7 == 0,
+            ),
             self._generate_operation(reserved, z),
         )
         choices = tuple(filter(self._is_supported, choices))

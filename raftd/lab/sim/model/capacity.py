@@ -29,6 +29,7 @@ from raftd.lab.sim.model.users import OVER_QUOTA, Key, Refusal
 
 LEVEL = 9
 SWEEP_LEVEL = 10
+_TURNS_LEVEL = 11
 JOB_TOO_BIG = 15
 VALUE_DELAY_MS = 100 * 365 * 86_400_000
 
@@ -234,6 +235,7 @@ def _measure(model: Model) -> int:
         other += {"reserved": 200, "delayed": 160, "buried": 100}.get(job["state"], 0)
         other += 400 * job["has record"] + 80 * job["cancelled"]
         other += 510 * (job["state"] == "reserved" and job["has attempt"])
+        other += 120 * (job["state"] == "reserved" and job["lacks room"])
         other += 110 * bool(job["former parent"])
         other += count_failure_bytes(job) if is_old else 0
     tubes = len(model.tubes())
@@ -241,6 +243,9 @@ def _measure(model: Model) -> int:
     stored -= 900 * len({job["tube"] for job in find_values(model)}) * (not is_old)
     stored += 900 * tubes + 350 * len(model.policies) + 1_000 * min(tubes, len(groups))
     other += 50 * min(tubes, len(groups))
+    retries = sum(bool(job["retry since"]) for job in model.in_state("ready"))
+    other += 80 * (tubes + len(groups)) * (model.level >= _TURNS_LEVEL)
+    other += 160 * retries + 600 * min(tubes, retries)
     stored += sum(950 + text_bytes(name) for name in groups)
     stored += sum(610 + 9 * len(parent["children"]) for parent in model.parents.values())
     stored += sum(530 + len(row[4]) for row in model.finished.values() if row[6] and is_old)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.lab.sim.model import budgets, policies, sizes, tracking, users
+from raftd.lab.sim.model import budgets, groups, policies, sizes, tracking, users
 
 LEVEL = 10
 _MAX_ERROR = 1_024
@@ -34,13 +34,24 @@ def find_default_delay(model: Model, job: Job) -> int:
     count = policies.attempts(job) + 1
     if model.level < LEVEL or count == 1 or policies.policy_field(model, job, "backoff"):
         return 0
-    run_ms = min(model.now_ms, job["deadline"], job["fails_at"] or model.now_ms) - job["started"]
+    run_ms = tracking.find_run_ms(model, job)
     backoff = {
         "backoff": [max(run_ms, _FIRST_DELAY_MS)],
         "factor": 2_000,
         "longest": max(2 * run_ms, _LONGEST_DELAY_MS),
     }
     return policies.delay(backoff, job["id"], count)
+
+
+def postpone(model: Model, job: Job, delay_ms: int, error: str) -> None:
+    """End an attempt whose next step lacks room."""
+    groups.make_retry(model, job)
+    keep_error(model, job, error)
+    model.error_stored(job)
+    job["releases"] += 1
+    backoff = {"backoff": [1_000], "factor": 2_000, "longest": 60_000}
+    job["delay"] = delay_ms or policies.delay(backoff, job["id"], job["releases"])
+    policies.requeue(model, job, job["delay"])
 
 
 def interrupt(
@@ -70,4 +81,6 @@ def interrupt(
         keep_error(model, job, error)
     delay_ms = 0 if is_beanstalkd else find_default_delay(model, job)
     job["delay"] = delay_ms or job["delay"]
+    if not is_beanstalkd:
+        groups.make_retry(model, job)
     policies.job_failed(model, job, delay_ms)

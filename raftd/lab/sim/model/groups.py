@@ -1,4 +1,4 @@
-"""Reference model of groups, used by `queue.py`.
+"""Reference model of groups and turns, used by `queue.py`.
 
 A job has its `group`, its `position` in the group's line (None outside the line), and the tube in
 which it `holds` its group. `Model.groups` has the turns and rules for each tube with groups.
@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
+from raftd.lab.sim.model import tracking
+
+TURNS_LEVEL = 11
 #: The fields of a job that name a tube in which its group exists.
 _TUBES = ("tube", "holds")
 
@@ -46,7 +49,7 @@ def find_available(model: Model, tube: str) -> list[Job]:
             by_group[job["group"]].append(job)
     available: list[Job] = []
     for name, jobs in by_group.items():
-        ready = sorted((job for job in jobs if job["state"] == "ready"), key=_priority_order)
+        ready = sorted((job for job in jobs if job["state"] == "ready"), key=_line_order)
         reserved = sum(job["state"] == "reserved" for job in jobs)
         limit, is_ordered, _ = model.groups[tube]["by name"][name]["rules"] if name else (0, 0, 0)
         if not is_ordered:
@@ -64,14 +67,76 @@ def _priority_order(job: Job) -> tuple[int, int]:
     return job["pri"], job["id"]
 
 
-def find_next(model: Model, tubes: Any) -> Job | None:
+def _line_order(job: Job) -> tuple[int, int, int]:
+    return job["pri"], job["retry since"], job["id"]
+
+
+def find_next(model: Model, tubes: Any, takes_turns: bool = False, now_ms: int = 0) -> Job | None:
     """Return the most urgent of the jobs whose turn it is in each tube."""
-    firsts = [
-        min(available, key=lambda job: (job["pri"], _find_turns(model, job)["turn"], job["id"]))
-        for tube in set(tubes)
-        if (available := find_available(model, tube))
-    ]
-    return min(firsts, key=_priority_order, default=None)
+    now_ms = now_ms or model.now_ms
+
+    def rank(job: Job) -> tuple[int, ...]:
+        is_yielding = bool(job["retry since"]) and _is_yielding(model, job, now_ms)
+        return job["pri"], is_yielding, takes_turns * model.turns.get(job["tube"], 0), job["id"]
+
+    firsts = (_find_next_in_tube(model, tube, now_ms) for tube in set(tubes))
+    return min(filter(None, firsts), key=rank, default=None)
+
+
+def choose(model: Model, tubes: Any, takes_turns: bool = False) -> Job | None:
+    """Return the next job for a worker. The retries that compete with it have yielded."""
+    tubes = [tube for tube in tubes if not model.is_limited(tube)]
+    firsts = [job for tube in set(tubes) if (job := find_next(model, [tube]))]
+    chosen = find_next(model, tubes, takes_turns)
+    for job in firsts if len(firsts) > 1 else ():
+        if job["retry since"]:
+            _pay_turn(model, job)
+    return chosen
+
+
+def _find_next_in_tube(model: Model, tube: str, now_ms: int) -> Job | None:
+    available, ready = find_available(model, tube), model.in_state("ready", tube)
+    turns = []
+    for name in {job["group"] for job in available}:
+        line = [job for job in available if job["group"] == name]
+        group = _find_turns(model, line[0])
+        if not name or not group["rules"][1]:
+            line = [job for job in ready if job["group"] == name]
+        line.sort(key=_line_order)
+        job = line[0]
+        retry = next((other for other in line if other["retry since"]), job)
+        if _priority_order(retry) < _priority_order(job) and not _is_yielding(model, job, now_ms):
+            job = retry
+        turns.append(((job["pri"], group["turn"], (line[0] if name else job)["id"]), job))
+    return min(turns, key=lambda turn: turn[0])[1] if turns else None
+
+
+def _find_yields(model: Model, job: Job) -> tuple[Any, str]:
+    """Return the dict and the key of (time, whether a turn is owed) for the line of `job`."""
+    return (_find_turns(model, job), "yields") if job["group"] else (model.yields, job["tube"])
+
+
+def _is_yielding(model: Model, job: Job, now_ms: int) -> bool:
+    table, key = _find_yields(model, job)
+    until_ms, owes_turn = table.get(key, (0, False))
+    return bool(owes_turn or now_ms < until_ms)
+
+
+def _pay_turn(model: Model, job: Job) -> None:
+    table, key = _find_yields(model, job)
+    if key in table:
+        table[key] = table[key][0], False
+
+
+def make_retry(model: Model, job: Job) -> None:
+    """Make a retry of a job that is still reserved."""
+    if model.level < TURNS_LEVEL:
+        return
+    if job["retry since"]:
+        table, key = _find_yields(model, job)
+        until_ms = model.now_ms + min(tracking.find_run_ms(model, job), 300_000)
+        table[key] = max(table.get(key, (0,))[0], until_ms), True
+    job["retry since"] = model.now_ms
 
 
 def _find_turns(model: Model, job: Job) -> Any:
@@ -126,6 +191,7 @@ def _release_hold(model: Model, job: Job) -> None:
 
 def job_reserved(model: Model, job: Job) -> None:
     _find_turns(model, job)["turn"] = job["token"]
+    _pay_turn(model, job)
     enter_line(model, job)
 
 

@@ -458,6 +458,7 @@ def _move(model: Model, job: Job, target: str) -> None:
         free_unique_key(job)
     job |= {
         "tube": target,
+        "retry since": 0,
         "ignored_attempts": job["reserves"] - job["releases"] - job["buries"],
         "expires": 0,
         "expired": False,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftd.lab.sim.model import budgets, capacity, dependencies, policies, sizes, tracking
+from raftd.lab.sim.model import budgets, capacity, dependencies, groups, policies, sizes, tracking
 from raftd.lab.sim.model import users as access
 from raftd.lab.sim.model.capacity import VALUE_DELAY_MS, RequestCost
 from raftd.lab.sim.model.policies import TUBE_FULL
@@ -283,6 +283,14 @@ def _put_replacing(
     return [_INSERTED_MANY, id, 1, False]
 
 
+def _fit_in_empty_tube(model: Model, tube: str, puts: list[PutFields]) -> bool:
+    bodies = [new[3] for put in puts if put.tube == tube for new in put.jobs]
+    policy = model.policies.get(tube, {"max_jobs": 0, "max_bytes": 0})
+    return not (
+        0 < policy["max_jobs"] < len(bodies) or 0 < policy["max_bytes"] < sum(map(len, bodies))
+    )
+
+
 def delete_and_put(
     model: Model, key: Key, reservation: list[int], operations: list[Any], result: bytes = b""
 ) -> list[Any]:
@@ -306,6 +314,11 @@ def delete_and_put(
     if refusal := capacity.admit(
         model, user, cost, is_started if model.level >= capacity.LEVEL else is_small
     ):
+        if model.level < groups.TURNS_LEVEL or not is_started or refusal == [capacity.JOB_TOO_BIG]:
+            return refusal
+        if not all(_fit_in_empty_tube(model, name, puts) for name in cost.growth):
+            return [capacity.JOB_TOO_BIG]
+        job["lacks room"] = True
         return refusal
     ids = [model.insert(put, *new) for put in puts for new in put.jobs]
     model.run_line_command(_DELETE, key, id, token, result)

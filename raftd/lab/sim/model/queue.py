@@ -129,6 +129,9 @@ class Model:
         self.pause_counts: dict[str, int] = {}
         #: Number of jobs ever put into each existing tube.
         self.puts: dict[str, int] = {}
+        #: By tube, the token of its last turn, and how its retries yield.
+        self.turns: dict[str, int] = {}
+        self.yields: dict[str, tuple[int, bool]] = {}
         self.deletes: dict[str, int] = {}
         self.max_job_bytes = _MAX_JOB_BYTES
         self.is_disk_space_low = False
@@ -269,7 +272,7 @@ class Model:
             case "peek":
                 found = self.jobs.get(args[0])
             case "peek-ready":
-                found = groups.find_next(self, [used])
+                found = groups.find_next(self, [used], now_ms=now_ms)
             case "peek-delayed":
                 found = min(
                     self.in_state("delayed", used),
@@ -459,7 +462,8 @@ class Model:
         leases.update(self)
         existing = self.tubes()
         self.spend(len(self.pauses.keys() - existing) * self.cost["paused_tube"])
-        for table in (self.pauses, self.pause_lengths, self.pause_counts, self.puts, self.deletes):
+        pauses = self.pauses, self.pause_lengths, self.pause_counts
+        for table in (*pauses, self.puts, self.deletes, self.turns, self.yields):
             for name in table.keys() - existing:
                 del table[name]
         self.undispatched = [name for name in self.undispatched if name in existing]
@@ -888,6 +892,7 @@ class Model:
             "group": put.group,
             "notices": put.notices,
             "position": None,
+            "retry since": 0,
             "holds": "",
             "parent": 0,
             "former parent": 0,
@@ -1002,8 +1007,7 @@ class Model:
         permitted = [tube for tube in session["watched"] if access.allows(self, key, "work", tube)]
         if not permitted:
             return [access.NOT_AUTHORIZED]
-        watched = [tube for tube in permitted if not self.is_limited(tube)]
-        if (job := groups.find_next(self, watched)) is not None:
+        if (job := groups.choose(self, permitted)) is not None:
             return self.reserve(key, job)
         warn_ms = self._warning_time(key)
         if warn_ms is not None and warn_ms <= self.now_ms:
@@ -1022,7 +1026,7 @@ class Model:
 
     def wait_for_job(self, session: dict[str, Any], operation: list[Any]) -> list[Any] | None:
         """Continue a connection's reserve operation as a reserve command on its tubes."""
-        _, tubes, _, timeout_ms = operation
+        _, tubes, _, timeout_ms, *_ = operation
         self.steps += len(session["watched"]) * self.cost["tube"]
         session["watched"] = list(dict.fromkeys(tubes))
         reply = self._reserve(session["key"], session, timeout_ms)
@@ -1065,12 +1069,22 @@ class Model:
         return [DELETED]
 
     def _release(
-        self, key: Key, session: dict[str, Any], id: int, pri: int, delay_ms: int, token: int
+        self,
+        key: Key,
+        session: dict[str, Any],
+        id: int,
+        pri: int,
+        delay_ms: int,
+        token: int,
+        is_snooze: bool = False,
     ) -> list[Any]:
         job = self.find_reserved(key, id, token)
         if job is None:
             return [NOT_FOUND]
         job["pri"] = job["pri"] if pri is None else pri
+        is_beanstalkd = job["tube"] not in self.policies and job["holder"] in self.sessions
+        if is_snooze or (delay_ms and not is_beanstalkd):
+            groups.make_retry(self, job)
         job["releases"] += 1
         job["delay"] = delay_ms
         policies.requeue(self, job, delay_ms)
@@ -1097,6 +1111,7 @@ class Model:
         self._order += 1
         job |= {
             "state": "buried",
+            "retry since": 0,
             "buried": self._order,
             "buried since": self.now_ms if self.level >= _REPLAYS_LEVEL else 0,
         }

@@ -294,7 +294,7 @@ def _steps(model: Model, operation: list[Any]) -> int:
     if tag == SET_VALUE:
         return int(cost["job"])
     if tag == RESERVE:
-        tubes, count, _ = args
+        tubes, count, *_ = args
         return int(
             count * (cost["reservation"] + len(tubes) * cost["tube"]) + len(tubes) * cost["tube"]
         )
@@ -410,17 +410,25 @@ def _find_still_reserved(
 
 
 def _reserve(
-    model: Model, session: Session, id: int, tubes: list[str], count: int, timeout_ms: int | None
+    model: Model,
+    session: Session,
+    id: int,
+    tubes: list[str],
+    count: int,
+    timeout_ms: int | None,
+    takes_turns: bool = False,
 ) -> list[Any] | None:
+    takes_turns &= model.level >= groups.TURNS_LEVEL
     for tube in model.leases.keys() & tubes:
         model.leases[tube]["used"] = model.now_ms
     reserved: list[list[Any]] = []
     size = 0
     while len(reserved) < count and size < _MAX_BYTES and not session.get("silent"):
-        job = groups.find_next(model, [tube for tube in tubes if not model.is_limited(tube)])
-        if job is None:
+        if (job := groups.choose(model, tubes, takes_turns)) is None:
             break
         model.reserve(session["key"], job)
+        if takes_turns:
+            model.turns[job["tube"]] = job["token"]
         reserved.append(_describe_job(model, job))
         size += _count_delivery_bytes(job)
     if reserved or timeout_ms == 0:
@@ -436,6 +444,7 @@ def _reserve(
     wait = _new_wait(model, session, id, tubes, 1, subscription=False, until=until)
     if wait is None:
         return [TOO_MANY]
+    wait["takes_turns"] = takes_turns
     _join_queues(model, wait)
     return None
 
@@ -522,6 +531,7 @@ def _subscribe(
     credit: int,
     concurrency: int = 0,
     reports_start: bool = False,
+    takes_turns: bool = False,
 ) -> list[Any]:
     if (
         credit > _MAX_CREDIT
@@ -533,6 +543,7 @@ def _subscribe(
         return [TOO_MANY]
     _set_concurrency(model, wait, concurrency)
     wait["reports_start"] = reports_start and model.level >= tracking.LEVEL
+    wait["takes_turns"] = takes_turns and model.level >= groups.TURNS_LEVEL
     return [SUBSCRIBED]
 
 
@@ -578,9 +589,22 @@ def _serve_now(model: Model, session: Session, wait: Wait) -> None:
                 wait["credit"] += 1
     if can_receive_jobs(wait) and not session["silent"]:
         _join_queues(model, wait)
-        for tube in wait["tubes"]:
-            if model.in_state("ready", tube):
-                model.dispatch(tube)
+        _dispatch_to(model, wait)
+
+
+def _dispatch_to(model: Model, wait: Wait) -> None:
+    tubes = [tube for tube in wait["tubes"] if model.in_state("ready", tube)]
+    if wait["takes_turns"] or (not wait["subscription"] and model.level >= groups.TURNS_LEVEL):
+        while tubes and wait in model.waiters(tubes[0]) and model.remaining_steps > 0:
+            model.spend(len(tubes) * model.cost["tube"])
+            if (job := groups.choose(model, tubes, wait["takes_turns"])) is None:
+                return
+            serve(model, job["tube"], wait, job)
+        unsorted, tubes = set(tubes), []
+        while job := groups.find_next(model, unsorted - set(tubes), wait["takes_turns"]):
+            tubes.append(job["tube"])
+    for tube in tubes:
+        model.dispatch(tube)
 
 
 def serve(model: Model, tube: str, wait: Wait, job: dict[str, Any]) -> None:
@@ -595,6 +619,8 @@ def serve(model: Model, tube: str, wait: Wait, job: dict[str, Any]) -> None:
         return
     is_busy = 0 < wait["concurrency"] <= len(unfinished(model, wait)) + wait["recent_timeouts"]
     model.reserve(session["key"], job, is_started=not (wait["reports_start"] or is_busy))
+    if wait["takes_turns"]:
+        model.turns[tube] = job["token"]
     if not wait["subscription"]:
         session["waits"].remove(wait)
         # Drop unused tubes now, before the next timer can unpause one of them.
@@ -708,7 +734,13 @@ def _fail(
     unless_backoff: bool = False,
     default_backoff: bool = False,
     traceback: str = "",
+    lacks_room: bool = False,
 ) -> None:
+    can_repeat = policies.policy_field(model, job, "max_attempts") != 1
+    if (lacks_room or job["lacks room"]) and can_repeat and model.level >= groups.TURNS_LEVEL:
+        failures.postpone(model, job, delay_ms, error)
+        return
+    groups.make_retry(model, job)
     has_backoff = policies.policy_field(model, job, "backoff")
     job["delay"] = 0 if unless_backoff and has_backoff else delay_ms
     if default_backoff and not has_backoff and not delay_ms and model.level >= _BACKOFF_LEVEL:
@@ -720,6 +752,7 @@ def _fail(
 
 
 def _dead_letter(model: Model, job: Job, error: str, traceback: str = "") -> None:
+    groups.make_retry(model, job)
     _keep_failure(model, job, error, traceback)
     policies.last_attempt_failed(model, job, "rejected")
 
@@ -793,8 +826,8 @@ def _make_schedule_operation(tag: int) -> Any:
 #: Per-job handlers. Each takes the model, session key, job ID, token (if any) and options.
 _JOB_OPERATIONS: dict[int, Any] = {
     DELETE: lambda model, *args: model.run_line_command(7, *args),
-    RELEASE: lambda model, key, id, token, delay_ms, pri: model.run_line_command(
-        8, key, id, pri, delay_ms, token
+    RELEASE: lambda model, key, id, token, delay_ms, pri, *is_snooze: model.run_line_command(
+        8, key, id, pri, delay_ms, token, *is_snooze
     ),
     FAIL: _if_reserved(_fail),
     DEAD_LETTER: _if_reserved(_dead_letter),

@@ -40,6 +40,7 @@ def new_job(headers: Any = (), time_limit_ms: int = 0) -> Job:
         "started": 0,
         "fails_at": 0,
         "progress": None,
+        "lacks room": False,
     }
 
 
@@ -57,8 +58,13 @@ def find_time_limit(model: Model, job: Job) -> int:
 
 def job_reserved(model: Model, job: Job, is_started: bool) -> None:
     job |= {"started": model.now_ms, "fails_at": 0, "progress": None, "has attempt": False}
+    job["lacks room"] = False
     if is_started:
         start(model, job)
+
+
+def find_run_ms(model: Model, job: Job) -> int:
+    return int(min(model.now_ms, job["deadline"], job["fails_at"] or model.now_ms) - job["started"])
 
 
 def start(model: Model, job: Job) -> None:

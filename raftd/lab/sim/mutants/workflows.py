@@ -1,4 +1,4 @@
-"""Mutants for groups, parent jobs, replacing, and finishing with successors."""
+"""Mutants for turns, groups, parent jobs, replacing, and finishing with successors."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from raftd.jobs import reservations
 from raftd.jobs.handlers import operation_table, parent_closing, puts, unique_puts
 from raftd.jobs.model.group_data import GroupRules
 from raftd.jobs.model.job import Job
+from raftd.jobs.policies import failures
 from raftd.jobs.state import Queue
-from raftd.jobs.workflows import groups, parents_and_replacements
+from raftd.jobs.workflows import groups, parents_and_replacements, turns
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import mutant
@@ -21,9 +22,41 @@ _WORKFLOWS = Focus({"session workflow": 300, "session reserve": 150, "session fi
 _IMPORTS = Focus({"session import": 100, **_WORKFLOWS.events})
 
 
-@mutant("jobs without a group go first", groups, "select_next")
+@mutant("jobs without a group go first", turns, "select_group")
 def _jobs_without_a_group_go_first(original: Any) -> Any:
-    return lambda table, ungrouped: ungrouped or original(table, None)
+    return lambda queue, table, ungrouped: None if ungrouped else original(queue, table, None)
+
+
+@mutant("tubes take no turns", turns, "_rank")
+def _tubes_take_no_turns(original: Any) -> Any:
+    return lambda queue, job, takes_turns: original(queue, job, False)
+
+
+@mutant("retries never yield", turns, "_choose")
+def _retries_never_yield(original: Any) -> Any:
+    return lambda job, retry, is_yielding: original(job, retry, False)
+
+
+@mutant("retries always yield", turns, "_choose")
+def _retries_always_yield(original: Any) -> Any:
+    return lambda job, retry, is_yielding: original(job, retry, True)
+
+
+@mutant("retries stop yielding before the worker asks", turns, "_yields")
+def _retries_stop_yielding_before_the_worker_asks(original: Any) -> Any:
+    return lambda line, now_ms: now_ms < line.yield_until_ms
+
+
+@mutant("dead letter stays a retry", turns, "end_retries")
+def _dead_letter_stays_a_retry(original: Any) -> Any:
+    return lambda job: None
+
+
+@mutant("step without room fails", failures, "find_reported_cause")
+def _step_without_room_fails(original: Any) -> Any:
+    return lambda queue, job, lacks_room: (
+        original(queue, job, lacks_room) if lacks_room else failures.Cause.FAILED
+    )
 
 
 @mutant("group limit ignored", GroupRules, "from_policy", focus=_WORKFLOWS)

@@ -37,24 +37,43 @@ _TUBE_ALLOWANCE = 1_000
 _STORE, _CHORD = "results;drain", "chord-unlock-drain"
 
 
-class _Application:
-    """A producer and a worker on a copy of the state. Each request is an entry."""
+class Application:
+    """A producer and a worker on a copy of the state, without its jobs and limits.
+
+    Each request is an entry.
+    """
 
     def __init__(self, original: StateMachine) -> None:
         self.machine = machine = load(dump(original), original.level)
         self.has_budgets = machine.level >= BUDGETS_LEVEL
         self._sequence = count(1)
+        self._session_replies: list[r.RequestReply] = []
         for gateway in list(machine.gateways.values()):
             self.apply(c.CloseGateway(gateway.node, gateway.incarnation))
         self.apply(c.OpenGateway(_NODE, 1))
         self.send(c.LogIn(1, Login("node", "drain")))
+        self.apply(c.Settings(len(_LARGE_RESULT), 1))
+        self.apply(c.DiskSpace(False))
+        self.apply(c.MemoryLimit(0, 0))
+        for job in list(machine.jobs.values()):
+            if type(job) is not Value:
+                self.perform(o.CancelJobs([job.id]))
 
-    def apply(self, payload: c.Payload | None) -> list[Any]:
+    def apply(self, payload: c.Payload | None, later_ms: int = 1) -> list[Any]:
         machine, data = self.machine, b"" if payload is None else c.encode_payload(payload)
         stored_bytes = machine.usage.stored_bytes
-        effects = machine.apply(machine.applied_index + 1, machine.now_ms + 1, data)
+        effects = machine.apply(machine.applied_index + 1, machine.now_ms + later_ms, data)
         check_memory(machine, stored_bytes, data)
-        return [reply for node, _, reply in effects.replies if node == _NODE]
+        replies = [reply for node, _, reply in effects.replies if node == _NODE]
+        self._session_replies += (reply for reply in replies if type(reply) is r.RequestReply)
+        return replies
+
+    def wait(self, duration_ms: int) -> None:
+        self.apply(None, duration_ms)
+
+    def take_session_replies(self) -> list[r.RequestReply]:
+        replies, self._session_replies = self._session_replies, []
+        return replies
 
     def send(self, command: c.Command) -> Any:
         return self.apply(c.Batch(_NODE, 1, next(self._sequence), [command]))[-1]
@@ -96,14 +115,8 @@ def check_drains(original: StateMachine, seed: int) -> None:
     """Check that tasks with results and errors drain. `seed` selects the state of the disks."""
     if original.level < ADMISSION_LEVEL:
         return
-    application, is_disk_low = _Application(original), seed % 2 == 1
+    application, is_disk_low = Application(original), seed % 2 == 1
     machine = application.machine
-    application.apply(c.Settings(len(_LARGE_RESULT), 1))
-    application.apply(c.DiskSpace(False))
-    application.apply(c.MemoryLimit(0, 0))
-    for job in list(machine.jobs.values()):
-        if type(job) is not Value:
-            application.perform(o.CancelJobs([job.id]))
     _check_full_tube_drains(application)
     policies = [PolicyChange(tube, Policy(retain_ms=60_000)) for tube in ("first", "second")]
     application.perform(o.SetPolicies(policies))
@@ -130,17 +143,17 @@ def check_drains(original: StateMachine, seed: int) -> None:
     require(machine.space.is_exhausted, "I53", "the allowance is used up, but that is not reported")
 
 
-def _count_large_results(application: _Application) -> int:
+def _count_large_results(application: Application) -> int:
     """Return a number of large results that exceeds every budget."""
     return 2 * application.machine.space.limit_bytes // len(_LARGE_RESULT)
 
 
-def _check_other_put(application: _Application) -> None:
+def _check_other_put(application: Application) -> None:
     require(application.put("other"), "I53", "a set of results stops the puts of another tube")
     application.perform(o.CancelJobs([application.machine.last_id]))
 
 
-def _check_large_parent(application: _Application) -> None:
+def _check_large_parent(application: Application) -> None:
     """Check that all children finish, and that the parent has all their results or an error."""
     machine = application.machine
     require(application.put("parents", open_ms=60_000), "I53", "the drained queue rejects a parent")
@@ -157,7 +170,7 @@ def _check_large_parent(application: _Application) -> None:
     application.perform(o.CancelJobs([id]))
 
 
-def _check_large_chord(application: _Application) -> None:
+def _check_large_chord(application: Application) -> None:
     """Check that a chord has all its values, or only the mark of its loss."""
     machine, members = application.machine, [(_STORE, f"{_CHORD} size")]
     application.store(members[0][1], b"1")
@@ -171,7 +184,7 @@ def _check_large_chord(application: _Application) -> None:
         _check_other_put(application)
 
 
-def _check_idle(application: _Application) -> None:
+def _check_idle(application: Application) -> None:
     """Check that the entries that the state asks for remove all results and keys in time."""
     machine = load(dump(application.machine), application.machine.level)
     machine.close_all_sessions()
@@ -191,7 +204,7 @@ def _check_idle(application: _Application) -> None:
     require(is_empty, "I53", f"an idle cluster keeps {left_bytes} bytes of results and keys")
 
 
-def _check_full_tube_drains(application: _Application) -> None:
+def _check_full_tube_drains(application: Application) -> None:
     """Check that tasks can add to a full tube, but only within its allowance (I28, I53)."""
     application.perform(o.SetPolicies([PolicyChange("second", Policy(max_jobs=1))]))
     require(application.put("first", jobs=3), "I53", "the empty queue rejects a put")

@@ -1,0 +1,164 @@
+"""The invariants that a pipeline drains (I53), and that every job gets its turn (I64).
+
+A worker with one thread runs on a copy of the final state. The seed selects the scenario.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from itertools import count
+from random import Random
+
+from raftd.jobs.machine import StateMachine
+from raftd.lab.sim.checks.final.draining import Application
+from raftd.lab.sim.checks.records import require
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema import users as u
+from raftd.schema.levels import TURNS_LEVEL
+from raftd.schema.policy import Policy, PolicyChange
+
+_CONNECTION, _USER = 2, "pipeline"
+_LIMITS = ("memory", "disk", "max_jobs", "max_bytes", "quota")
+#: The number of first steps, and the bytes by which each successor is larger.
+_STEPS, _GROWTH_BYTES = 40, 3_000
+#: A large body is kept on disk, so the successors need headers to grow in memory.
+_PADDING = (("padding", "x" * 1_000),)
+#: The duration of a failing attempt, and of any other.
+_SLOW_MS, _QUICK_MS = 30_000, 20
+#: A bound on the time that the entries of one scenario add.
+_SLACK_MS = 2_000
+
+
+class _Worker:
+    """A client session that subscribes as `raftd work` does, or with `prefetch` 0, reserves."""
+
+    def __init__(self, application: Application, tubes: list[str], prefetch: int) -> None:
+        self._application, self._tubes, self._prefetch = application, tubes, prefetch
+        self._ids, self._received = count(1), 0
+        self._jobs: deque[r.Job] = deque()
+        rights = [u.AddGrant(_USER, u.Grant(right, "*")) for right in u.Right]
+        token = u.AddToken(_USER, "first", bytes(32))
+        application.send(c.ChangeAccess(1, [u.AddUser(_USER), *rights, token]))
+        application.send(c.AttachAs(_CONNECTION, bytes(16), u.Login("certificate", _USER)))
+        if prefetch:
+            self.request(o.Subscribe(tubes, prefetch, 1, takes_turns=True))
+
+    def request(self, operation: o.Operation) -> r.OperationReply:
+        id = next(self._ids)
+        self._application.send(c.SessionRequest(_CONNECTION, id, id, [], operation))
+        return self._receive()[id]
+
+    def _receive(self) -> dict[int, r.OperationReply]:
+        """Queue the pushed jobs, and return the other replies by request id."""
+        replies: dict[int, r.OperationReply] = {}
+        for message in self._application.take_session_replies():
+            if isinstance(message.reply, r.Pushed):
+                self._jobs.append(message.reply.job)
+                self._received = message.reply.number
+            else:
+                replies[message.id] = message.reply
+        return replies
+
+    def take(self) -> r.Job | None:
+        self._receive()
+        if not self._prefetch and isinstance(reply := self.request(o.Reserve(self._tubes)), r.Jobs):
+            self._jobs += reply.jobs
+        return self._jobs.popleft() if self._jobs else None
+
+    def finish(self, *operations: o.Operation) -> None:
+        """Try the operations until one ends the attempt, and ask for another job."""
+        for operation in operations:
+            if isinstance(self.request(operation), r.UnchangedJobs | r.InsertedMany):
+                break
+        if self._prefetch:
+            self.request(o.Flow(1, self._received, 1))
+
+
+def check_turns(original: StateMachine, seed: int) -> None:
+    if original.level >= TURNS_LEVEL:
+        random = Random(f"turns {seed}")
+        _check_pipeline(Application(original), _LIMITS[seed % len(_LIMITS)], random)
+        _check_shared_time(Application(original), random)
+
+
+def _check_pipeline(application: Application, limit: str, random: Random) -> None:
+    """Check that steps with one larger successor drain at a limit, and that none of them fails."""
+    machine, prefetch = application.machine, random.choice((0, 1, 1, 4))
+    target = random.choice(("second", "second", "first")) if limit != "max_jobs" else "second"
+    application.put("first", jobs=_STEPS)
+    policies = {tube: Policy(max_attempts=2) for tube in ("first", target)}
+    if limit == "max_jobs":
+        policies[target] = Policy(max_attempts=2, max_jobs=3)
+    elif limit == "max_bytes":
+        max_bytes = machine.tube(target).bytes + 3 * _GROWTH_BYTES
+        policies[target] = Policy(max_attempts=2, max_bytes=max_bytes)
+    application.perform(o.SetPolicies([PolicyChange(*change) for change in policies.items()]))
+    worker = _Worker(application, list(policies), prefetch)
+    if limit == "memory":
+        application.apply(c.MemoryLimit(max(machine.usage.stored_bytes, 40_000), 1))
+    elif limit == "disk":
+        application.apply(c.DiskSpace(True, 5 * _GROWTH_BYTES))
+    elif limit == "quota":
+        application.send(c.ChangeAccess(1, [u.SetQuota(_USER, u.Quota(jobs_per_s=2))]))
+    runs: Counter[bool] = Counter()
+    # With turns, the second steps make room as fast as the first steps take it.
+    takes_turns = prefetch == 1 and target == "second" and limit != "quota"
+    max_runs, until_ms = _STEPS * (1 if takes_turns else 8), machine.now_ms + 600_000
+    while runs[True] < _STEPS:
+        text = f"at the limit {limit!r}, {runs[False]} first steps have led to {runs[True]} second"
+        require(runs[False] <= max_runs and machine.now_ms < until_ms, "I53", text)
+        if (job := worker.take()) is None:
+            application.wait(1_000)
+            continue
+        require(not job.failures, "I53", f"the limit {limit!r} has made a step fail")
+        runs[is_second := len(job.body) >= _GROWTH_BYTES] += 1
+        application.wait(_QUICK_MS)
+        key, successor = (job.id, job.token), o.NewJob(1, 0, 60_000, bytes(_GROWTH_BYTES))
+        step = o.DeleteAndPut(key, [o.Put(target, [successor], headers=_PADDING)])
+        worker.finish(o.Delete([key]) if is_second else step, o.Fail([key], error="no room"))
+
+
+def _check_shared_time(application: Application, random: Random) -> None:
+    """Check the bounds of docs/reference/rules.md (Order) beside jobs that never succeed."""
+    machine, failing = application.machine, random.randint(1, 6)
+    group, tube = random.choice((("", "first"), ("one", "first"), ("", "second")))
+    kind, fields = random.choice(
+        (
+            (o.Fail, {"default_backoff": True}),
+            (o.Fail, {"unless_backoff": True}),
+            (o.Fail, {"delay_ms": 1_000}),
+            (o.Release, {"is_snooze": True}),
+        )
+    )
+    application.put("first", jobs=failing, group=group)
+    last_failing = machine.last_id
+    worker = _Worker(application, ["first", "second"], random.choice((0, 1)))
+    pause_ms = random.choice((0, 0, 2 * _SLOW_MS))  # a worker can be slow to ask again
+
+    def wait_for_turn(is_healthy: bool, bound_ms: int) -> None:
+        """Run jobs until a healthy job has started, or else a failing job."""
+        until_ms, has_started = machine.now_ms + bound_ms + _SLACK_MS, False
+        while not has_started:
+            name = "healthy job" if is_healthy else "retry"
+            require(machine.now_ms <= until_ms, "I64", f"a {name} has waited over {bound_ms} ms")
+            if (job := worker.take()) is None:
+                application.wait(1_000)
+                continue
+            has_started, keys = is_healthy == (job.id > last_failing), [(job.id, job.token)]
+            application.wait(_SLOW_MS if job.id <= last_failing else _SLOW_MS // 10)
+            worker.finish(kind(keys, **fields) if job.id <= last_failing else o.Delete(keys))
+            application.wait(pause_ms)
+            until_ms += pause_ms
+
+    application.put(tube, group=group)
+    wait_for_turn(True, 2 * failing * _SLOW_MS)
+    for _ in range(failing):
+        application.perform(o.Kick("first", failing, "delayed"))
+        wait_for_turn(False, _SLOW_MS + 1_000)
+    application.put(tube, jobs=50, group=group)
+    for _ in range(2):
+        wait_for_turn(True, _SLOW_MS)
+        application.perform(o.Kick("first", failing, "delayed"))
+        wait_for_turn(False, _SLOW_MS + _SLOW_MS // 10)
