@@ -42,11 +42,12 @@ from raftd.client.brokers.support import (
     check_ttl,
     release_client,
     shared_client,
+    to_failure,
     to_priority,
 )
 from raftd.client.brokers.versions import check_imports
 from raftd.client.calls.arguments import traceback as format_traceback
-from raftd.client.errors import CONNECTION_ERRORS, describe_error
+from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS, describe_error
 
 with check_imports("dramatiq"):
     from dramatiq import Actor, Broker, Consumer, Message, MessageProxy, Middleware
@@ -307,7 +308,8 @@ class _Message(MessageProxy):
             text = report_unpublished(self.job.id, error)
             text += f"; the actor raised {self.error}" if self.error else ""
             if is_temporary(error) and not has_failed and not self.attempt.retry_id:
-                self.job.fail(text, default_backoff=True, wait=False)
+                lacks_room = self.attempt.can_postpone and isinstance(error, NO_ROOM_ERRORS)
+                self.job._apply(to_failure(self.job.key, text, lacks_room), wait=False)
             else:
                 self.job.bury(text, wait=False)
         elif has_failed:

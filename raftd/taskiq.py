@@ -30,6 +30,7 @@ from raftd.client.brokers.follow_ups import (
     persist_async,
     record_errors,
     report_unpublished,
+    rule_out_postponing,
     set_attempt,
 )
 from raftd.client.brokers.reports import (
@@ -48,8 +49,10 @@ from raftd.client.brokers.support import (
     SILENCE_LIMIT_S,
     TASK_TTR_S,
     check_ttl,
+    to_failure,
 )
 from raftd.client.brokers.versions import check_imports
+from raftd.client.errors import NO_ROOM_ERRORS
 
 with check_imports("taskiq"):
     from taskiq import (
@@ -240,7 +243,8 @@ class _Attempt(TaskAttempt):
         if self.error is not None and self.has_ended:
             text = report_unpublished(self._job.id, self.error)
             if is_temporary(self.error) and not self.retry_id:
-                await self._job.fail(text, default_backoff=True, wait=False)
+                lacks_room = self.can_postpone and isinstance(self.error, NO_ROOM_ERRORS)
+                await self._job._apply(to_failure(self._job.key, text, lacks_room), wait=False)
             else:
                 await self._job.bury(text, wait=False)
         elif exception is not None and not self.retry_id:
@@ -396,6 +400,7 @@ class RaftdBroker(AsyncBroker):
         put = partial(client.put, tube, message.message, key=str(uuid4()), **options)
         with mark_retry("_retries" in message.labels), request_notices(client, results):
             id = await persist_async(client, put)
+        rule_out_postponing()
         if (attempt := _find_attempt()) is not None and attempt.is_replaced_by(message):
             attempt.error = None  # the retry publishes all messages again
             attempt.retry_id = id

@@ -42,6 +42,7 @@ from raftd.client.brokers.support import (
 )
 from raftd.client.brokers.versions import describe_mismatch
 from raftd.client.calls.puts import is_follow_up
+from raftd.client.errors import NO_ROOM_ERRORS
 
 log = logging.getLogger("raftd.celery")
 
@@ -60,6 +61,8 @@ class _JobKey(NamedTuple):
     token: int
     #: Whether the task's retry has been stored. Running the task again would duplicate it.
     is_retried: bool = False
+    #: See `TaskAttempt.can_postpone`.
+    can_postpone: bool = True
 
 
 def _find_job(request: Any) -> _JobKey | None:
@@ -176,8 +179,11 @@ def _task_ended(sender: Any, state: str | None, retval: object, **options: Any) 
     if job is None or attempt is None:
         return
     current_attempt.set(None)
-    if attempt.retry_id:  # `_internal_error_raised` can follow, and reads the same properties
-        job = sender.request.properties["raftd_job"] = job._replace(is_retried=True)
+    if attempt.retry_id or not attempt.can_postpone:
+        job = job._replace(is_retried=bool(attempt.retry_id), can_postpone=False)
+        sender.request.properties["raftd_job"] = (
+            job  # for `_internal_error_raised`, which can follow
+        )
     if isinstance(retval, EncodeError) and _has_next_tasks(sender.request):
         _keep(sender, job, retval)
     # In other states, the task has handled the error, or its retry has been stored.
@@ -197,7 +203,10 @@ def _keep(task: Any, job: _JobKey, error: BaseException) -> None:
     if not task.acks_late:
         return
     text = report_unpublished(job.id, error)
-    method = fail_job if is_temporary(error) and not job.is_retried else Client.bury
+    attempt = current_attempt.get()
+    can_postpone = job.can_postpone and (attempt is None or attempt.can_postpone)
+    fail = partial(fail_job, lacks_room=can_postpone and isinstance(error, NO_ROOM_ERRORS))
+    method = fail if is_temporary(error) and not job.is_retried else Client.bury
     previous = current_attempt.set(TaskAttempt())  # so that the calls outlast an outage
     try:
         while True:

@@ -40,7 +40,13 @@ from raftd.client.calls.workflows import Successor
 from raftd.client.core.connection import log
 from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.drivers.thread import ThreadDriver, ThreadSubscription
-from raftd.client.errors import LostReservation, OutcomeUnknown, Refused, Unreachable
+from raftd.client.errors import (
+    NO_ROOM_ERRORS,
+    LostReservation,
+    OutcomeUnknown,
+    Refused,
+    Unreachable,
+)
 from raftd.client.results import (
     ErrorStats,
     GroupStats,
@@ -162,17 +168,33 @@ class Job(JobView):
         reserved, but with `wait=False`, the attempt fails.
 
         The successors in `put`, up to 1,000, are created in the same atomic operation, and their
-        ids are returned. If it is rejected, for example with TubeFull, the job stays reserved. The
-        attempt then fails if `wait` is false, or if the `with` block does not finish the job."""
+        ids are returned. If it is rejected, the job stays reserved. The attempt then fails if
+        `wait` is false, or if the `with` block does not finish the job. The call waits up to 10
+        seconds for space or quota before it raises TubeFull or OverQuota, and a failure that
+        follows only postpones the job."""
         stored = arguments.result(result, json)
-        call: Call[list[int] | None]
         reservation = self._reservation
-        reservation.needs_successors = bool(put)
+        reservation.needs_successors, reservation.lacks_room = bool(put), False
         if put and (puts := workflows.to_puts(put)):
-            call = trace_put(workflows.delete_and_put(self.key, puts, stored, reservation, wait))
-        else:
-            call = job_calls.change_reserved(reservation, o.Delete(self._jobs, stored), wait)
+            return self._finish_step(puts, stored, wait)
+        delete = o.Delete(self._jobs, stored)
+        call: Call[list[int] | None] = job_calls.change_reserved(reservation, delete, wait)
         return self._call(call)
+
+    def _finish_step(self, puts: list[o.Put], result: bytes, wait: bool) -> list[int] | None:
+        reservation, room = self._reservation, workflows.RoomWait(self._reservation, puts)
+        while True:
+            call = trace_put(workflows.delete_and_put(self.key, puts, result, reservation, wait))
+            try:
+                return self._call(call)
+            except NO_ROOM_ERRORS as error:
+                if (delay_s := room.find_delay_s(error, self._client._now_s)) is None:
+                    reservation.lacks_room = self._client.core.postpones_steps
+                    raise
+            self._sleep(delay_s)
+
+    def _sleep(self, seconds: float) -> None:
+        self._client._sleep(seconds)
 
     def put_sibling(
         self,
@@ -210,13 +232,15 @@ class Job(JobView):
         self._apply(job_calls.release(self._jobs, delay, priority), wait)
 
     def snooze(self, delay: Duration, *, wait: bool = True) -> None:
-        """Postpone the job by `delay` seconds. This is equivalent to `release(delay)`."""
-        self.release(delay, wait=wait)
+        """Postpone the job by `delay` seconds, without counting a failed attempt.
+
+        Unlike `release(0)`, `snooze(0)` lets other jobs run if the job keeps coming back."""
+        self._apply(job_calls.snooze(self._jobs, delay), wait)
 
     def fail(
         self,
         error: BaseException | str = "",
-        delay: Duration = 0,
+        delay: Duration = job_calls.NO_DELAY,
         *,
         unless_backoff: bool = False,
         default_backoff: bool = False,
@@ -226,15 +250,16 @@ class Job(JobView):
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
         If `delay` is 0 or `unless_backoff` is true, the tube's backoff policy, if any, overrides
-        `delay`. If there is neither a delay nor a backoff, the default backoff applies from the
-        second failure on, or with `default_backoff` from the first.
+        `delay`. Without `delay`, that policy applies, or else the default backoff: from the second
+        failure on, or with `default_backoff` from the first.
 
         `error` is stored with the job, and so is `traceback`, by default that of the exception."""
+        delay_ms = milliseconds("delay", delay)
         operation = o.Fail(
             self._jobs,
-            milliseconds("delay", delay),
+            delay_ms,
             arguments.error(error),
-            bool(unless_backoff),
+            bool(unless_backoff) or (delay is not job_calls.NO_DELAY and not delay_ms),
             bool(default_backoff),
             arguments.traceback(error, traceback),
         )
@@ -310,7 +335,7 @@ class Job(JobView):
             elif self._client._is_failure(error, self.id):
                 self._apply(job_calls.conclude(self._reservation.job, error), wait=True)
             else:  # the worker is stopping, so the job has not failed
-                self._apply(job_calls.release_interrupted(self._reservation.job), wait=True)
+                self.snooze(0)
         except LostReservation as loss:
             if self.timed_out:
                 log.warning("%s", loss)  # the cluster has already recorded the failure
@@ -678,16 +703,24 @@ class Client(ThreadDriver):
             yield from page
         workflows.warn_of_missing_results(id, parent.children if parent else None, found)
 
-    def reserve(self, *tubes: str, timeout: Duration | None = None) -> Job | None:
+    def reserve(
+        self, *tubes: str, timeout: Duration | None = None, takes_turns: bool = False
+    ) -> Job | None:
         """Reserve the ready job with the highest priority.
+
+        Within a priority, the oldest job of the `tubes` comes first. With `takes_turns`, the tubes
+        take turns instead.
 
         If no job is ready, wait up to `timeout` seconds, or indefinitely if `timeout` is None.
         Return None if the timeout expires."""
+        reserve = partial(self.reserve_many, count=1, timeout=timeout, takes_turns=takes_turns)
         # One expression, so that no interruption can separate the job from the caller.
-        return (*self.reserve_many(*tubes, count=1, timeout=timeout), None)[0]
+        return (*reserve(*tubes), None)[0]
 
-    def reserve_many(self, *tubes: str, count: int, timeout: Duration | None = None) -> list[Job]:
-        """Reserve up to `count` ready jobs (at most 1,000).
+    def reserve_many(
+        self, *tubes: str, count: int, timeout: Duration | None = None, takes_turns: bool = False
+    ) -> list[Job]:
+        """Reserve up to `count` ready jobs (at most 1,000), in the order of `reserve`.
 
         If no job is ready, wait up to `timeout` seconds for one. Fewer jobs are returned if
         their bodies exceed 1 MiB in total."""
@@ -695,26 +728,34 @@ class Client(ThreadDriver):
         max_jobs = arguments.count("count", count, job_calls.MAX_RESERVE_COUNT)
         jobs: list[r.Job] = []
         batch: list[r.Job] = []
-        step: Call[list[r.Job]] | None = job_calls.reserve(wanted, max_jobs, timeout)
+        step: Call[list[r.Job]] | None = job_calls.reserve(wanted, max_jobs, timeout, takes_turns)
         try:
             try:
                 while step is not None and (batch := self._call(step)):
                     jobs += batch
-                    step = job_calls.reserve_more(wanted, max_jobs, jobs)
+                    step = job_calls.reserve_more(wanted, max_jobs, jobs, takes_turns)
             except RaftdError:
                 if not jobs:
                     raise
             # In Python 3.12, interrupting a traced comprehension skips the `except` clause.
-            return list(map(partial(Job, self), self._find_reservations(jobs)))
+            return list(map(partial(Job, self), self._claim_reservations(jobs, wanted)))
         except BaseException:
             if batch or jobs:  # the caller was interrupted
                 self._return_jobs(jobs + batch)
             raise
 
     def jobs(
-        self, *tubes: str, prefetch: int = 1, concurrency: int = 1, auto_start: bool = True
+        self,
+        *tubes: str,
+        prefetch: int = 1,
+        concurrency: int = 1,
+        auto_start: bool = True,
+        takes_turns: bool = True,
     ) -> Jobs:
         """Subscribe to the given tubes.
+
+        The most urgent job comes first, and the tubes take turns within a priority. With
+        `takes_turns=False`, they are emptied in the listed order, regardless of priorities.
 
         Up to `prefetch` jobs are reserved at a time. Finishing a job makes room for the next.
 
@@ -727,7 +768,7 @@ class Client(ThreadDriver):
         no job whose time to live has elapsed; check `expired` before you start a queued job."""
         valid = job_calls.check_subscription(arguments.tubes(tubes), prefetch, concurrency)
         subscription = self._new_subscription(valid.tubes, valid.credit, valid.concurrency)
-        subscription.auto_start = auto_start
+        subscription.auto_start, subscription.takes_turns = auto_start, bool(takes_turns)
         try:
             self._invoke(self._subscribe, subscription)
             return Jobs(self, subscription)

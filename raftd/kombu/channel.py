@@ -292,7 +292,10 @@ class Channel(virtual.Channel):
     def _subscribe(self, prefetch: int) -> Jobs:
         self._subscribed = {self.find_tube(queue): queue for queue in self._active_queues}
         jobs = self._client.jobs(
-            *self._subscribed, prefetch=prefetch, auto_start=not celery_worker_started.is_set()
+            *self._subscribed,
+            prefetch=prefetch,
+            auto_start=not celery_worker_started.is_set(),
+            takes_turns=False,
         )
         jobs.on_arrival(self.connection.wake)
         return jobs

@@ -49,6 +49,9 @@ class BridgedJob(AsyncJob):
     def on_finished(self, call: Callable[[RaftdError | None], object]) -> None:
         self._job.on_finished(partial(self._notify, [call]))
 
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
     async def _call(self, call: Call[T]) -> T:
         client = self._job._client
         if call.is_background:

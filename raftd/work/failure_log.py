@@ -34,6 +34,8 @@ class FailureLog:
         """Log the jobs that have used their last attempt, or suggest a limit for their tube."""
         for job in self._pending.pop(tube):
             count = job.attempts + 1
+            if job._reservation.lacks_room and (policy is None or policy.max_attempts != 1):
+                continue  # the job is only postponed
             if policy is None:
                 if tube in find_unreadable(self._client):
                     text = f"without the read right on tube {tube}, this log cannot show dead jobs"

@@ -29,7 +29,7 @@ Functions = Mapping[str, JobFunction]
 class WorkOptions(msgspec.Struct, frozen=True):
     """Options for `raftd work`.
 
-    `retry_delay_s` is the delay before a failed job is retried, or None for a growing delay.
+    `retry_delay_s` is the delay before a failed job is retried, or None for the default backoff.
     `grace_s` is the grace period after a stop signal. `concurrency` limits the number of running
     jobs. `prefetch` limits the number of reserved jobs and must be at least `concurrency`. With
     `adapts_prefetch`, the limit rises while jobs are short.

@@ -18,7 +18,6 @@ from raftd.client.asynchronous import AsyncJob
 from raftd.client.blocking import Job
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt
 from raftd.client.calls import arguments
-from raftd.client.calls.jobs import choose_release_delay_ms
 from raftd.client.calls.puts import mark_puts
 from raftd.client.calls.tracing import ProcessSpan
 from raftd.client.calls.workflows import FAILED_STEP
@@ -31,17 +30,15 @@ from raftd.errors import RaftdError
 from raftd.work.options import JobFunction, log
 from raftd.work.tracebacks import remove_own_frames
 
-OutcomeName = Literal["done", "snoozed", "failed", "buried", "dead-lettered", "cancelled"]
+OutcomeName = Literal[
+    "done", "snoozed", "postponed", "failed", "buried", "dead-lettered", "cancelled"
+]
 
 #: Tubes for which a dropped result was logged as a warning. A function can return a value by
 #: accident, so further results are logged at the level of their jobs.
 _warned_tubes: set[str] = set()
 #: The delays between the deletes of a job for whose result the cluster has no room.
 _DELETE_BACKOFF = Backoff(initial_s=0.2, longest_s=5.0)
-#: The default delay of a failing job in seconds. It doubles after `_QUICK_RETRIES` failures.
-_FIRST_RETRY_DELAY_S = 1.0
-_MAX_RETRY_DELAY_S = 300.0
-_QUICK_RETRIES = 3
 _HUNG_LOOP = "the function has blocked the event loop for too long"
 
 
@@ -59,12 +56,13 @@ class CommandFailed(Exception):
 class AttemptOutcome(msgspec.Struct, frozen=True):
     """The outcome of an attempt, its error, and the delay before the next attempt.
 
-    If `unless_backoff` is set, the tube's backoff policy takes precedence over the delay.
+    If `unless_backoff` is set, the tube's backoff policy takes precedence over the delay. A delay
+    of None leaves the choice to the cluster.
     """
 
     name: OutcomeName
     error: BaseException | str = ""
-    delay_s: float = 0.0
+    delay_s: float | None = None
     unless_backoff: bool = False
 
 
@@ -189,12 +187,10 @@ class Attempt:
     def conclude(self, retry_delay_s: float | None, has_returned: bool = True) -> None:
         """Determine the outcome.
 
-        `retry_delay_s` applies if the error does not specify a delay. None selects a delay that
-        grows with the number of failed attempts.
+        `retry_delay_s` applies if the error does not specify a delay. None selects the cluster's
+        default backoff.
         """
         self._ended_s, job = time.monotonic(), self.job
-        if retry_delay_s is None:
-            retry_delay_s = _choose_retry_delay_s(job.attempts + 1)
         is_success = has_returned and self.error is None
         self.is_job_finished = not job.is_held and not job.lost
         if self.error is None and self.is_job_finished:
@@ -208,9 +204,11 @@ class Attempt:
         elif self.error is None and job._reservation.needs_successors and job.is_held:
             self.outcome = AttemptOutcome("failed", FAILED_STEP, retry_delay_s, unless_backoff=True)
         else:
-            self.outcome = _determine_outcome(self.error, retry_delay_s, job)
+            self.outcome = _determine_outcome(self.error, retry_delay_s)
             if self.value is not None:
                 self._encode_result()
+        if job._reservation.lacks_room and self.outcome.name == "failed" and not job.timed_out:
+            self.outcome = msgspec.structs.replace(self.outcome, name="postponed")
 
     def _time_limit_exceeded(self) -> None:
         error = f"the time limit of {self.job.time_limit:g} s was exceeded"
@@ -237,17 +235,20 @@ class Attempt:
         match outcome.name:
             case "done":
                 job.delete(self._result, wait=wait)
+            case "snoozed" if outcome.delay_s is not None:
+                job.snooze(outcome.delay_s, wait=wait)
             case "snoozed" | "cancelled":  # the cluster removes a cancelled job on its release
-                job.release(outcome.delay_s, wait=wait)
+                job.release(wait=wait)
             case "dead-lettered":
                 job.dead_letter(outcome.error, traceback=self._traceback, wait=wait)
             case "buried":
                 job.bury(outcome.error, traceback=self._traceback, wait=wait)
-            case "failed":
+            case "failed" | "postponed":  # the cluster knows that the successors lacked room
                 job.fail(
                     outcome.error,
-                    outcome.delay_s,
+                    outcome.delay_s or 0,
                     unless_backoff=outcome.unless_backoff,
+                    default_backoff=outcome.delay_s is None,
                     traceback=self._traceback,
                     wait=wait,
                 )
@@ -279,7 +280,7 @@ class Attempt:
     def log_outcome(self, problem: RaftdError | None, with_traceback: bool) -> bool:
         """Log the committed outcome, or the `problem` that prevented it from being committed.
 
-        Return whether the cluster has counted a failed attempt.
+        Return whether the cluster may have counted a failed attempt.
         """
         job = self.job
         if self.is_given_up:
@@ -300,7 +301,7 @@ class Attempt:
             event = "finished by the function" if self.is_job_finished and name == "done" else name
             traceback = self.error if with_traceback and name == "failed" else None
             log.log(level, self.describe(event, detail), exc_info=traceback)
-        return name == "failed" and not (job.cancelled or self.is_job_finished)
+        return name in ("failed", "postponed") and not (job.cancelled or self.is_job_finished)
 
     def log_interruption(self, is_released: bool) -> None:
         """Log an attempt that has no outcome."""
@@ -339,23 +340,13 @@ def _check_value(value: object) -> object:
     )
 
 
-def _choose_retry_delay_s(failures: int) -> float:
-    doublings = min(max(0, failures - _QUICK_RETRIES), 32)
-    return min(_FIRST_RETRY_DELAY_S * (1 << doublings), _MAX_RETRY_DELAY_S)
-
-
-def _determine_outcome(
-    error: BaseException | None, retry_delay_s: float, job: Job
-) -> AttemptOutcome:
+def _determine_outcome(error: BaseException | None, retry_delay_s: float | None) -> AttemptOutcome:
     """Return a job's outcome. `error` is the exception that its function raised, if any."""
     match error:
         case None:
             return AttemptOutcome("done")
         case Snooze(seconds=seconds):
-            delay_s = float(limit_delay_s(seconds))
-            if not delay_s and retry_delay_s:
-                delay_s = choose_release_delay_ms(job._reservation.job) / 1000
-            return AttemptOutcome("snoozed", "", delay_s)
+            return AttemptOutcome("snoozed", "", float(limit_delay_s(seconds)))
         case Retry(seconds=seconds, error=reason):
             return AttemptOutcome("failed", reason, float(limit_delay_s(seconds)))
         case DeadLetter(error=reason):

@@ -132,9 +132,8 @@ def _with_deferred(method: ast.AsyncFunctionDef, lines: list[str]) -> str:
     is_iterator = result.startswith("AsyncIterator[")
     returned = result.replace("AsyncIterator", "list") if is_iterator else result
     head = head.replace("async def", "def").replace(f"-> {result}:", f"-> Deferred[{returned}]:")
-    last = method.body[-1]
-    awaits = [node for node in ast.walk(method) if isinstance(node, ast.Await)]
-    if len(awaits) == 1 and getattr(last, "value", None) is awaits[0]:
+    awaits = {node for node in ast.walk(method) if isinstance(node, ast.Await)}
+    if awaits and awaits == _find_results(method):
         body = body.replace("return await ", "return ").replace("await ", "return ")
         return head + docstring + body
     body = "".join(f"    {line}" if line.strip() else line for line in body.splitlines(True))
@@ -143,6 +142,14 @@ def _with_deferred(method: ast.AsyncFunctionDef, lines: list[str]) -> str:
         f"{head}{docstring}\n        async def run() -> {result}:\n{body}\n"
         f"        return {start}(run())\n"
     )
+
+
+def _find_results(method: ast.AsyncFunctionDef) -> set[ast.AST | None]:
+    """Return the expressions that end a method: its last statement, and the returns before it."""
+    *first, last = method.body
+    branches = [node for branch in first if isinstance(branch, ast.If) for node in branch.body]
+    returns = [node for node in branches if isinstance(node, ast.Return)]
+    return {getattr(node, "value", None) for node in [*returns, last]}
 
 
 def finish(source: str, docstring: str, imports: str = "") -> str:

@@ -450,11 +450,11 @@ def test_only_a_request_to_stop_is_not_a_failure(address, tube, make, error, att
         assert (queue.peek(id).attempts, job.is_held) == (attempts, False)
 
 
-def test_job_that_stops_each_program_waits_longer_each_time(address, observer, tube):
-    id, delays = observer.put(tube, "x"), []
-    for _ in range(5):
-        with Client(address) as queue, pytest.raises(KeyboardInterrupt):
-            process(queue.reserve(tube, timeout=10), lambda job: interrupt())
-        delays.append(observer.peek(id).delay)
-    assert delays == [0, 0, 0.1, 0.2, 0.4]
+def test_job_that_stops_each_program_lets_the_other_jobs_run(address, observer, tube):
+    (id, *_), texts = observer.put_many(tube, ["stop", "a", "b"]), []
+    while "b" not in texts and len(texts) < 6:
+        with Client(address) as queue, suppress(KeyboardInterrupt):
+            texts.append((job := queue.reserve(tube, timeout=10)).text)
+            process(job, lambda job: job.text == "stop" and interrupt())
+    assert [text for text in texts if text != "stop"] == ["a", "b"]
     assert observer.peek(id).attempts == 0

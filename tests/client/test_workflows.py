@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from contextlib import closing
+from threading import Timer
+from time import monotonic
 from uuid import uuid4
 
 import pytest
@@ -18,7 +20,7 @@ from raftd.client import (
     TubeFull,
     TwistedClient,
 )
-from raftd.client.calls import children
+from raftd.client.calls import children, workflows
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import url
 from tests.client.variants import VARIANTS, entered
@@ -149,7 +151,8 @@ def test_rejected_step_keeps_the_job_reserved(queue, tube, full):
     assert [job.text for job in queue.find(tube)] == ["next"]
 
 
-def test_rejected_step_fails_the_attempt_unless_it_is_repeated(queue, tube, full):
+def test_step_without_room_is_postponed_unless_it_is_repeated(queue, tube, full, monkeypatch):
+    monkeypatch.setattr(workflows, "ROOM_TIMEOUT_S", 0.05)
     ids, step = queue.put_many(tube, ["raised", "ignored", "background"]), [Successor(full, "b")]
     raised, ignored, background = queue.reserve_many(tube, count=3)
     with pytest.raises(TubeFull), entered(raised):
@@ -163,7 +166,53 @@ def test_rejected_step_fails_the_attempt_unless_it_is_repeated(queue, tube, full
     wait_for(lambda: errors, 30)
     queue.flush()
     assert list(map(type, errors)) == [TubeFull]
-    assert [queue.peek(id).attempts for id in ids] == [1, 1, 1]
+    assert {(job.state, job.attempts) for job in map(queue.peek, ids)} == {("delayed", 0)}
+
+
+def test_step_waits_for_room(queue, cluster, tube, full):
+    queue.put(tube, "first")
+    job = queue.reserve(tube)
+    with Client(url(cluster)) as other:
+        timer = Timer(0.3, other.clear, (full, "ready"))
+        timer.start()
+        assert len(job.delete(put=[Successor(full, "next")])) == 1
+        timer.join()
+
+
+def test_step_does_not_wait_for_its_own_worker_or_beyond_its_time_limit(queue, tube, full):
+    queue.put(tube, "served", priority=0)
+    queue.put(tube, "limited", time_limit=2)
+    for tubes in (tube, full), (tube,):
+        job, began_s = queue.reserve(*tubes), monotonic()
+        with pytest.raises(TubeFull), entered(job):
+            job.delete(put=[Successor(full, "next")])
+        assert monotonic() - began_s < workflows.ROOM_TIMEOUT_S / 2
+        assert queue.peek(job.id).attempts == 0
+
+
+def test_step_that_can_never_fit_fails(queue, tube, full):
+    id = queue.put(tube, "first")
+    job = queue.reserve(tube)
+    with pytest.raises(TooLarge, match=f"max_jobs or max_bytes of tube '{full}'"), entered(job):
+        job.delete(put=[Successor(full, "a"), Successor(full, "b")])
+    assert queue.peek(id).attempts == 1
+
+
+def test_explicit_delay_of_zero_means_zero(queue, tube):
+    queue.put(tube, "again")
+    for _ in range(4):
+        queue.reserve(tube, timeout=0).fail("again", delay=0)
+        queue.reserve(tube, timeout=0).snooze(0)
+    queue.reserve(tube, timeout=0).fail("again")
+    assert queue.stats(tube).delayed == 1
+
+
+def test_reserve_takes_turns_on_request(queue, tube):
+    queue.put_many(tube, ["a"] * 4)
+    queue.put_many(other := f"{tube}.other", ["b"] * 2)
+    jobs = queue.reserve_many(other, tube, count=2)
+    jobs += queue.reserve_many(other, tube, count=4, takes_turns=True)
+    assert "".join(job.text for job in jobs) == "aaabab"
 
 
 def test_children_and_successors_continue_the_trace(cluster, tube, spans):

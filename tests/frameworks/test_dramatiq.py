@@ -428,3 +428,26 @@ def test_prefetched_messages_start_in_the_order_of_their_delivery(broker):
     finally:
         may_return.set()
         worker.stop()
+
+
+@pytest.mark.parametrize(("sent", "attempts"), [(0, 0), (1, 1)])
+def test_message_without_room_is_postponed_unless_it_has_sent_others(
+    broker, worker, raftd, monkeypatch, sent, attempts
+):
+    monkeypatch.setattr("raftd.client.brokers.follow_ups.ROOM_TIMEOUT_S", 0)
+    tube, full = f"step-{sent}", f"next-{sent}"
+
+    def work():
+        for _ in range(sent):
+            dramatiq.actor(print, broker=broker, actor_name="free", queue_name="free").send()
+        raftd.pause(tube, 60)
+
+    raftd.set_policy(full, {"max_jobs": 1})
+    step = dramatiq.actor(print, broker=broker, actor_name="step", queue_name=full)
+    raftd.pause(full, 60)
+    step.send()
+    use_up_allowance(raftd, full)
+    first = dramatiq.actor(work, broker=broker, queue_name=tube)
+    dramatiq.pipeline([first.message(), step.message()], broker=broker).run()
+    job = wait_for(lambda: [job for job in raftd.find(tube) if job.error], WAIT_MS / 1000)[0]
+    assert ("TubeFull" in job.error, job.attempts) == (True, attempts)

@@ -219,6 +219,25 @@ async def split_async(job):
         await job.delete(job.group, put=[Successor(job.tube, "successor", parent=job.parent)])
     return job.text
 
+def step(job):
+    note("step " + job.text)
+    job.delete(put=[Successor(job.tube + ".next", job.text + "+")])
+
+async def step_async(job):
+    note("step " + job.text)
+    await job.delete(put=[Successor(job.tube + ".next", job.text + "+")])
+
+def repeat(job):
+    note("begun " + job.text)
+    if job.text == "retry" and job.attempts < 5:
+        raise Retry(0)
+    if job.text == "snooze" and job.reserves <= 5:
+        raise Snooze(0)
+    if job.text == "hang":
+        time.sleep(0.2)
+        raise TimeoutError
+    note("done " + job.text)
+
 no_function = 3
 """
 

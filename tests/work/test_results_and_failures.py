@@ -139,7 +139,7 @@ def test_worker_with_only_the_work_right(tmp_path, workers):
 @pytest.mark.parametrize(
     ("options", "policy", "delays"),
     [
-        ((), {}, [300, 256, 2, 1, 1]),
+        ((), {}, [pytest.approx(0.1 * 2**n, rel=0.11) for n in (12, 10, 3, 2, 0)]),
         (("--retry-delay", "1"), {}, [1] * 5),
         ((), {"backoff": [50]}, [pytest.approx(50, rel=0.11)] * 5),
     ],

@@ -64,3 +64,34 @@ def test_worker_processes_run_their_exit_handlers(workers):
     )
     workers.run_burst("hooked:work", "--processes", "2")
     assert workers.notes() == "exited\nexited\n"
+
+
+@pytest.mark.parametrize("options", [("--burst",), ("--prefetch", "1"), ("--max-jobs", "1")])
+def test_tubes_take_turns_within_a_priority(options, queue, workers):
+    other = f"{workers.tube}.other"
+    queue.put_many(workers.tube, ["a"] * 3)
+    queue.put_many(other, ["b"] * 2)
+    queue.put(other, "urgent", priority=0)
+    workers.start("tasks:work", f"{other}=tasks:work", *options)
+    workers.wait_for("done a", 3)
+    assert workers.notes().split()[1::4] == ["urgent", "a", "b", "a", "b", "a"]
+
+
+def test_burst_finishes_the_jobs_that_ask_for_no_delay(queue, workers):
+    ids = queue.put_many(workers.tube, ["retry", "snooze"])
+    process = workers.start_after("pass", "tasks:repeat", "--burst")  # without --retry-delay
+    assert workers.wait(process)[0] == 0
+    assert are_deleted(queue, *ids)
+
+
+def test_slow_failing_jobs_do_not_starve_a_healthy_job(queue, workers):
+    queue.put_many(workers.tube, ["hang", "hang", "hang", "healthy"])
+    workers.start("tasks:repeat", "--prefetch", "1")
+    workers.wait_for("done healthy")
+    assert workers.notes().partition("healthy")[0].count("hang") <= 6
+
+
+def test_worker_leaves_the_backoff_to_the_cluster(queue, workers):
+    id = queue.put(workers.tube, "hang")
+    workers.start_after("pass", "tasks:repeat").read_until("attempt 2")
+    assert 0.35 < queue.peek(id).delay != 1

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from raftd.client import Successor, TubeFull
+from raftd.client import Successor, TooLarge
 from raftd.testing import run_jobs
 from raftd.work.reserving.burst import DependentJobs
 
@@ -91,10 +91,48 @@ def test_run_jobs_does_not_wait_for_other_workers(queue, workers):
 
 def test_ignored_rejection_of_a_step_fails_the_attempt(queue, workers):
     async def ignore(job):
-        with suppress(TubeFull):
+        with suppress(TooLarge):
             await job.delete(put=[Successor(job.tube, "a"), Successor(job.tube, "b")])
 
     queue.set_policy(workers.tube, {"max_jobs": 1})
     id = queue.put(workers.tube, "first")
     assert [run.outcome for run in run_jobs(workers.url, workers.tube, ignore)] == ["failed"]
     assert "successors could not be put" in queue.peek(id).error
+
+
+@pytest.mark.parametrize("function", ["tasks:step", "tasks:step_async"])
+@pytest.mark.parametrize("limit", [{"max_jobs": 3}, {"max_bytes": 20}])
+def test_burst_drains_a_pipeline_with_a_bounded_tube(function, limit, queue, workers):
+    first, second = workers.tube, f"{workers.tube}.next"
+    queue.set_policy(first, {"max_attempts": 2})
+    queue.set_policy(second, limit)
+    queue.put_many(first, ["first"] * 30)
+    workers.run_burst(function, f"{second}=tasks:work")
+    assert workers.notes().count("done first+") == workers.notes().count("step first") == 30
+
+
+def test_burst_awaits_its_postponed_steps_until_a_round_is_in_vain(queue, workers):
+    first, second = workers.tube, f"{workers.tube}.next"
+    queue.set_policy(first, {"max_attempts": 2})
+    queue.set_policy(second, {"max_jobs": 1})
+    blocker = queue.put(second, "blocker", delay=600)
+    id = queue.put(first, "first")
+    log = workers.run_burst("tasks:step", f"{second}=tasks:work", "--retry-delay", "0.5")
+    assert log.count(f"job {id} in tube {first}: postponed") == 2
+    assert ("dead" not in log, queue.peek(id).attempts) == (True, 0)
+    queue.delete(id)
+    queue.kick_job(blocker)
+    queue.put(first, "urgent", priority=0)  # it runs before the blocker, and again after it
+    workers.run_burst("tasks:step", f"{second}=tasks:work", "--retry-delay", "0.5")
+    assert workers.notes().endswith("done blocker\nstep urgent\nbegun urgent+\ndone urgent+\n")
+
+
+def test_async_step_waits_for_room_without_blocking_the_loop(queue, workers):
+    queue.set_policy(second := f"{workers.tube}.next", {"max_jobs": 1})
+    queue.put(second, "blocker")
+    ids = queue.put_many(workers.tube, ["a", "b"])
+    workers.start("tasks:step_async", "--threads", "2")
+    workers.wait_for("step a"), workers.wait_for("step b")
+    queue.set_policy(second, None)
+    assert [queue.wait(id, 20).outcome for id in ids] == ["done", "done"]
+    assert workers.notes() == "step a\nstep b\n"

@@ -47,7 +47,7 @@ def work(
     its tube, as in `raftd work mail=tasks:send images=tasks:resize`.
 
     A job is deleted when the function returns, and the return value is its result. If the function
-    raises an exception, the attempt fails, and the job becomes ready again after --retry-delay. For
+    raises an exception, the attempt fails, and the job becomes ready again after a backoff. For
     other outcomes, raise an exception from raftd.work: Snooze(seconds), Retry(seconds), Bury(error)
     or DeadLetter(error). For an `async def` function, up to --threads calls run concurrently. With
     --exec, a job is deleted if the command exits with status 0. See `raftd docs workers`.

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from raftd.client.brokers.support import celery_worker_created
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls.base import T
+from raftd.client.calls.workflows import ROOM_RETRY, ROOM_TIMEOUT_S
 from raftd.client.drivers.base import Driver
 from raftd.client.errors import (
     CONNECTION_ERRORS,
@@ -31,17 +32,11 @@ from raftd.client.errors import (
     RaftdError,
     describe_error,
 )
-from raftd.client.retry import Retry
 
 if TYPE_CHECKING:
     from raftd.client import Client
 
 log = logging.getLogger("raftd.client")
-
-#: Seconds that a task waits for room in a tube. The wait is limited because the jobs of waiting
-#: tasks count toward the tube's limits, and their workers run no other tasks.
-ROOM_TIMEOUT_S = 10.0
-_RETRY = Retry(longest_s=0.5)
 
 
 @dataclass
@@ -55,6 +50,9 @@ class TaskAttempt:
     error: BaseException | None = None
     #: The job of the task's retry, or 0.
     retry_id: int = 0
+    #: Whether a lack of room postpones the task without a failure. Only the limit on its attempts
+    #: stops a task that fails by itself, or that duplicates messages each time.
+    can_postpone: bool = True
 
     def waits_after(self, error: RaftdError) -> bool:
         """Return whether a request is repeated after `error`."""
@@ -93,6 +91,8 @@ def mark_broker_puts() -> Iterator[None]:
 @contextmanager
 def mark_retry(is_retry: bool) -> Iterator[None]:
     """Set whether the puts in the block retry a failed task, which has no time to live."""
+    if is_retry:
+        rule_out_postponing()
     previous = put_calls.is_retry.set(is_retry)
     try:
         yield
@@ -110,6 +110,12 @@ def report_unpublished(id: int, error: BaseException) -> str:
     text = f"could not publish a message: {describe_error(error)}"
     log.error("job %d is not acknowledged: %r", id, text)
     return text
+
+
+def rule_out_postponing() -> None:
+    """Record that the current attempt has stored a message, or has failed and sends its retry."""
+    if (attempt := current_attempt.get()) is not None:
+        attempt.can_postpone = False
 
 
 @contextmanager
@@ -144,7 +150,7 @@ class _Backoff:
         if not self._failures:
             log.warning("a task is waiting to publish a message: %s", error)
         self._failures += 1
-        return _RETRY.wait_s(self._failures, SystemRandom())
+        return ROOM_RETRY.wait_s(self._failures, SystemRandom())
 
 
 def persist(client: Driver, call: Callable[[], T]) -> T:
@@ -184,4 +190,6 @@ def publish(client: Client, tube: str, body: bytes, **options: Any) -> int | Non
             return client.put(tube, body, **options)
         return None
 
-    return persist(client, put)
+    id = persist(client, put)
+    rule_out_postponing()
+    return id

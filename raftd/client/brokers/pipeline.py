@@ -16,7 +16,12 @@ from typing import Any, NamedTuple
 
 from raftd.client import Client
 from raftd.client.brokers.batches import BATCH_SIZE
-from raftd.client.brokers.follow_ups import current_attempt, mark_broker_puts, record_errors
+from raftd.client.brokers.follow_ups import (
+    current_attempt,
+    mark_broker_puts,
+    record_errors,
+    rule_out_postponing,
+)
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls.base import Call
 from raftd.client.calls.tracing import trace_put
@@ -63,6 +68,7 @@ class Pipeline:
         with client._lock:
             client._start_call(call, put.reply.put)
         self._pending.append(put)
+        rule_out_postponing()
         self._unsent.remove(task_id)
 
     def check(self, max_pending: int) -> None:

@@ -55,10 +55,15 @@ def count_allowed_copies(body: bytes) -> int:
     return MAX_COPIED_BYTES // len(body)
 
 
-def fail_job(client: Client, id: int, token: int, error: str) -> None:
-    """Report a failed attempt for a job that another client has reserved. Raises StaleToken."""
-    operation = operations.Fail([(id, token)], error=arguments.error(error), default_backoff=True)
-    client._call(job_calls.change(operation))
+def to_failure(job: operations.JobAndToken, error: str, lacks_room: bool) -> operations.Fail:
+    """Return the operation that requeues a task that could not publish a message."""
+    text = arguments.error(error)
+    return operations.Fail([job], error=text, default_backoff=True, lacks_room=lacks_room)
+
+
+def fail_job(client: Client, id: int, token: int, error: str, lacks_room: bool) -> None:
+    """Requeue such a task if another client has reserved its job. Raises StaleToken."""
+    client._call(job_calls.change(to_failure((id, token), error, lacks_room)))
 
 
 def shared_client(url: str | None, number: int = 0) -> Client:

@@ -31,22 +31,29 @@ from raftd.wire.validation import find_search_problem
 #: Maximum number of jobs per `reserve_many` call. The call is split into several requests, because
 #: a single large command would delay other clients.
 MAX_RESERVE_COUNT = 1_000
-#: The first and the longest delay of a job that is released again and again.
-_FIRST_RELEASE_DELAY_MS = 100
-_MAX_RELEASE_DELAY_MS = 60_000
+
+
+class _NoDelay(int):
+    """The type of a default value that equals 0, but differs from a delay of 0 that is passed."""
+
+
+NO_DELAY = _NoDelay()
 
 # -- reserve ------------------------------------------------------------------------------------
 
 
-def reserve(tubes: Sequence[str], count: int, timeout: Duration | None) -> Call[list[r.Job]]:
+def reserve(
+    tubes: Sequence[str], count: int, timeout: Duration | None, takes_turns: bool = False
+) -> Call[list[r.Job]]:
     """Return a call that reserves one batch of jobs. Its result is empty on timeout."""
     timeout_ms = None if timeout is None else milliseconds("timeout", timeout)
-    operation = operations.Reserve(list(tubes), min(count, MAX_JOBS_PER_RESERVE), timeout_ms)
+    count, takes_turns = min(count, MAX_JOBS_PER_RESERVE), bool(takes_turns) and len(tubes) > 1
+    operation = operations.Reserve(list(tubes), count, timeout_ms, takes_turns)
     return Call(operation, r.Jobs, lambda reply: reply.jobs, wait_s=_to_seconds(timeout_ms))
 
 
 def reserve_more(
-    tubes: Sequence[str], count: int, jobs: Sequence[r.Job]
+    tubes: Sequence[str], count: int, jobs: Sequence[r.Job], takes_turns: bool = False
 ) -> Call[list[r.Job]] | None:
     """Return the next step in reserving `count` jobs, or None when done.
 
@@ -56,7 +63,7 @@ def reserve_more(
     is_last = len(jobs) == count or len(jobs) % MAX_JOBS_PER_RESERVE > 0
     if is_last or sum(len(job.body) for job in jobs) >= MAX_DELIVERED_BYTES:
         return None
-    return reserve(tubes, count - len(jobs), 0)
+    return reserve(tubes, count - len(jobs), 0, takes_turns)
 
 
 def check_subscription(
@@ -124,14 +131,15 @@ def conclude(job: r.Job, error: BaseException) -> operations.Operation:
     """Return the operation that finishes a job whose processing has raised `error`."""
     jobs = [(job.id, job.token)]
     if isinstance(error, verdicts.Snooze):
-        return operations.Release(jobs, _verdict_delay_ms(error) or choose_release_delay_ms(job))
+        return operations.Release(jobs, _verdict_delay_ms(error), is_snooze=True)
     if not isinstance(error, verdicts.Retry | verdicts.Bury):
         message, traceback = arguments.error(error), arguments.traceback(error)
         return operations.Fail(jobs, 0, message, default_backoff=True, traceback=traceback)
     message = arguments.error(error.error)
     traceback = arguments.traceback(error.error) or arguments.traceback(error)
     if isinstance(error, verdicts.Retry):
-        return operations.Fail(jobs, _verdict_delay_ms(error), message, traceback=traceback)
+        delay_ms = _verdict_delay_ms(error)
+        return operations.Fail(jobs, delay_ms, message, not delay_ms, traceback=traceback)
     if isinstance(error, verdicts.DeadLetter):
         return operations.DeadLetter(jobs, message, traceback)
     return operations.Bury(jobs, None, message, traceback)
@@ -143,20 +151,8 @@ def release(
     return operations.Release(jobs, milliseconds("delay", delay), arguments.priority(priority))
 
 
-def release_interrupted(job: r.Job) -> operations.Release:
-    """Return the operation that releases a job whose processing was interrupted."""
-    return operations.Release([(job.id, job.token)], choose_release_delay_ms(job))
-
-
-def choose_release_delay_ms(job: r.Job) -> int:
-    """Return the delay of a job that is interrupted, or snoozed without a delay.
-
-    Each attempt may end in this way. From its third reservation without a failure, the job
-    therefore waits longer each time, so that the jobs behind it run.
-    """
-    doublings = job.reserves - job.failures - 3
-    delay_ms = 0 if doublings < 0 else _FIRST_RELEASE_DELAY_MS << min(doublings, 32)
-    return min(delay_ms, _MAX_RELEASE_DELAY_MS)
+def snooze(jobs: list[operations.JobAndToken], delay: Duration) -> operations.Release:
+    return operations.Release(jobs, milliseconds("delay", delay), is_snooze=True)
 
 
 def _verdict_delay_ms(verdict: verdicts.Retry | verdicts.Snooze) -> int:

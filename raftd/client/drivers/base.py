@@ -11,7 +11,7 @@ import socket
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import inf
@@ -328,6 +328,13 @@ class Driver(ABC):
         """Return the reservations of `jobs` that have not expired."""
         found = [self.core.reservations.get((job.id, job.token)) for job in jobs]
         return [reservation for reservation in found if reservation is not None]
+
+    def _claim_reservations(self, jobs: list[r.Job], tubes: Sequence[str]) -> list[Reservation]:
+        """Return the reservations of the `jobs` that a reserve from `tubes` has received."""
+        reservations = self._find_reservations(jobs)
+        for reservation in reservations:
+            reservation.reserved_from = tubes
+        return reservations
 
     def _return_jobs(self, jobs: list[r.Job]) -> None:
         """Release jobs that were reserved but not returned to the program."""

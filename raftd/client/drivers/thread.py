@@ -285,6 +285,9 @@ class ThreadDriver(Driver):
         else:
             super()._release_if_held(reservation)
 
+    def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
     def _new_subscription(self, tubes: list[str], prefetch: int, concurrency: int) -> Subscription:
         self._check_process()
         return Subscription(tubes, prefetch, self._wake_consumers, concurrency)

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 from twisted.application.service import Service
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
+from twisted.internet.task import deferLater
 from twisted.python import runtime
 from twisted.python.failure import Failure
 
@@ -154,6 +155,9 @@ class TwistedDriver(LoopDriver, Service):
 
         self._start_call(call, done)
         return deferred.addCallback(call.parse)
+
+    def _sleep(self, seconds: float) -> Deferred[None]:
+        return deferLater(self._reactor, seconds)
 
     def _new_subscription(
         self, tubes: list[str], prefetch: int, concurrency: int

@@ -1,7 +1,8 @@
 """Reserve jobs until none is ready, and none that waits for other jobs can still run.
 
 A burst relies on other workers for the jobs that they have reserved, and for children in other
-tubes. It waits neither for a delay nor for an operator, even indirectly.
+tubes. It waits neither for an operator nor for a delay, even indirectly, except for the delay of a
+step that has lacked room.
 """
 
 from __future__ import annotations
@@ -103,6 +104,36 @@ class DependentJobs:
         return self._client._paginate(partial(job_calls.find, search, body_bytes=0), parent)
 
 
+class PostponedJobs:
+    """The steps that have lacked room. A burst awaits them in rounds, until a round is in vain."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._awaited: list[int] = []
+        self._round: set[int] = set()
+        self._next_round: set[int] = set()
+
+    def add(self, id: int) -> None:
+        self._next_round.add(id)
+
+    def find_expected(self) -> str:
+        """Describe a step that is worth waiting for, or return ""."""
+        while self._awaited or self._start_round():
+            id = self._awaited[-1]
+            with suppress(Refused):  # the user may not read the tube
+                job = None if id in self._next_round else self._client.peek(id)
+                if job is not None and job.state == "delayed":
+                    return _describe(job)
+            self._awaited.pop()
+        return ""
+
+    def _start_round(self) -> bool:
+        if self._next_round and self._next_round != self._round:
+            self._round, self._next_round = self._next_round, set()
+            self._awaited = sorted(self._round)
+        return bool(self._awaited)
+
+
 def _describe(job: JobInfo) -> str:
     cause = f"the {job.waits_for} of " if job.waits_for else ""
     return f"{cause}job {job.id} in tube {job.tube}"
@@ -135,6 +166,8 @@ class Burst:
         self._has_predecessors = has_predecessors
         self._running: list[Job] = []
         self._dependents = DependentJobs(client, tubes, trusts_others)
+        self._postponed = PostponedJobs(client)
+        self._trusts_others = trusts_others
         self._has_ended = False
 
     def reserve(self) -> Job | None:
@@ -148,7 +181,7 @@ class Burst:
         while not self._has_ended:
             job = self._reserve_beside_running_jobs()
             if job is None and not self._has_ended:
-                job = self._client.reserve(*self._tubes, timeout=timeout_s)
+                job = self._client.reserve(*self._tubes, timeout=timeout_s, takes_turns=True)
             if job is not None:
                 self._running.append(job)
                 return job
@@ -156,7 +189,7 @@ class Burst:
                 self.stop()
             elif self._has_predecessors() or self._is_rate_limited():
                 timeout_s = _RESERVE_TIMEOUT_S
-            elif expected := self._dependents.find_expected():
+            elif expected := self._dependents.find_expected() or self._postponed.find_expected():
                 if timeout_s and expected != logged:
                     log.info("waiting for %s", logged := expected)
                 timeout_s = min(max(_RESERVE_TIMEOUT_S, 2 * timeout_s), _MAX_RESERVE_TIMEOUT_S)
@@ -181,7 +214,12 @@ class Burst:
             jobs.stop()
 
     def _has_running_jobs(self) -> bool:
-        self._running = [job for job in self._running if job.is_held]
+        jobs, self._running = self._running, []
+        for job in jobs:
+            if job.is_held:
+                self._running.append(job)
+            elif job._reservation.lacks_room and self._trusts_others:
+                self._postponed.add(job.id)
         return bool(self._running)
 
     def set_aside(self, job: Job) -> None:

@@ -45,7 +45,7 @@ _FLAGS = (
         "--retry-delay",
         type=SECONDS,
         help="Time in seconds before a failed job is retried, unless its tube has a backoff.  "
-        "[default: 1 for three retries, then doubling up to 300]",
+        "[default: the cluster's default backoff]",
     ),
     click.option(
         "--grace",
