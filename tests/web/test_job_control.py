@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import gzip
+import json
 from base64 import b64encode
 
 import pytest
 
-from raftd.limits import MAX_OLD_RESULT_BYTES, MAX_PROGRESS_LENGTH, MAX_TRACEBACK_LENGTH
+from raftd.limits import (
+    MAX_HEADERS,
+    MAX_OLD_RESULT_BYTES,
+    MAX_PROGRESS_LENGTH,
+    MAX_TRACEBACK_LENGTH,
+)
 from tests.node.bodies.harness import BODY_BYTES, body, with_backlog
 from tests.web.calls import JSON
 from tests.web.harness import PUT, Listener, create_listener
 
 RAW = {"Content-Type": "application/octet-stream"}
+GZIP = {"Content-Encoding": "gzip"}
+COMPRESSED = gzip.compress(b'{"body": "x"}')
+ALL_HEADERS = {str(number): "" for number in range(MAX_HEADERS)}
 OUTCOME = "/v1/jobs/1/outcome"
 
 
@@ -64,6 +74,44 @@ def test_all_forms_of_put_accept_headers_and_a_time_limit(listener):
     jobs = listener.reserve(count=5)
     assert [job["body"] for job in jobs] == ['{"to":["ä",1.5]}', "null", "text", "raw", "[1]"]
     assert all(options.items() <= job.items() for job in [*jobs, show(listener)])
+
+
+@pytest.mark.parametrize(
+    ("encoding", "given", "stored"),
+    [
+        ("gzip", {}, GZIP),
+        ("gzip, br", {"a": "b"}, {"a": "b", "Content-Encoding": "gzip, br"}),
+        ("Identity", {}, {}),
+        ("br", GZIP, GZIP),
+        ("gzip", ALL_HEADERS, ALL_HEADERS),
+    ],
+    ids=["gzip", "several", "identity", "explicit header", "no room"],
+)
+def test_encoded_raw_body_is_stored_as_sent(listener, encoding, given, stored):
+    headers = {**RAW, "Content-Encoding": encoding, "Raftd-Headers": json.dumps(given)}
+    assert listener.request("POST", PUT, COMPRESSED, headers) == (201, {"ids": [1]})
+    (job,) = listener.reserve()
+    assert (job["base64"], job.get("headers", {})) == (b64encode(COMPRESSED).decode(), stored)
+
+
+def test_encoded_raw_body_is_accepted_by_a_cluster_without_headers(listener):
+    for process in listener.cluster.processes.values():
+        process.node.machine.level = 7
+    assert listener.request("POST", PUT, COMPRESSED, RAW | GZIP) == (201, {"ids": [1]})
+    assert show(listener)["base64"] == b64encode(COMPRESSED).decode()
+    assert not show(listener).get("headers")
+
+
+def test_idempotency_key_does_not_cover_the_encoding(listener):
+    key = {**RAW, "Idempotency-Key": "k"}
+    for headers in key, key | GZIP:
+        assert listener.request("POST", PUT, COMPRESSED, headers) == (201, {"ids": [1]})
+
+
+def test_encoding_of_a_json_body_is_not_stored(listener):
+    assert listener.problem("POST", PUT, COMPRESSED, JSON | GZIP) == (400, "bad-request")
+    listener.request("POST", PUT, [{"body": "x"}], {**JSON, "Content-Encoding": "UTF-8"})
+    assert not show(listener).get("headers")
 
 
 def test_numbers_in_a_json_body_keep_their_type(listener):

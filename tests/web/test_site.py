@@ -197,18 +197,6 @@ def test_closed_connection_is_in_no_reference_cycle(http, path):
         gc.enable()
 
 
-@pytest.mark.parametrize(("coding", "status"), [("gzip", 415), ("br", 415), ("Identity", 201)])
-def test_body_with_a_content_coding_is_rejected(coding, status):
-    listeners = Listeners(1)
-    head = (
-        "POST /v1/tubes/t/jobs HTTP/1.1\r\nHost: a\r\nContent-Type: application/octet-stream\r\n"
-        f"Content-Encoding: {coding}\r\nContent-Length: 3\r\n\r\n"
-    )
-    reply = listeners.http().connect().send(head.encode() + b"\x1f\x8b\x08", 100)
-    assert int(reply.split()[1]) == status
-    assert len(listeners.cluster[1].machine.jobs) == (status == 201)
-
-
 @pytest.mark.parametrize(
     ("coding", "body", "status"),
     [("UTF-8", b'{"topic": "t"}', 200), ("gzip", b"\x1f\x8b\x08", 400)],

@@ -256,10 +256,6 @@ def _read_body(call: HttpRequest, route: Route) -> Any:
         return None
     kind = (call.header("Content-Type") or "").partition(";")[0].strip().lower()
     if route.raw is not None and kind == RAW:
-        # A compressed JSON body fails to parse, but a raw body would be stored as it is.
-        if (call.header("Content-Encoding") or "identity").lower() != "identity":
-            detail = "Content-Encoding: send the body without compression"
-            raise Rejected("unsupported-media-type", detail, {"Accept-Encoding": "identity"})
         return call.body
     # Many clients send a Content-Type with every request, including a DELETE without a body.
     if not call.body and route.body_is_optional and (not kind or route.method == "DELETE"):

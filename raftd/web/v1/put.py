@@ -17,6 +17,7 @@ from raftd.jobs.policies.defaults import apply_defaults
 from raftd.limits import MAX_HTTP_BODY_BYTES, MAX_JOBS_PER_PUT, MAX_KEY_LENGTH
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import TRACKING_LEVEL
 from raftd.schema.users import Right
 from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import RAW, BadRequest, RoutedRequest, convert, refuse, route
@@ -37,6 +38,7 @@ _OpenTime = Annotated[
 ]
 #: The problems of every route that creates jobs from a request.
 JOB_PROBLEMS = ("bad-job", "no-waiting-parent", "job-too-large", "tube-full", *OPERATION_PROBLEMS)
+_ENCODING = "Content-Encoding"
 _FINGERPRINT_BYTES = 16
 _FIRST_JOB_ID = {"id": "$response.body#/ids/0"}
 _PUT_LINKS: dict[str, dict[str, Any]] = {
@@ -165,6 +167,8 @@ class PutApi(QueueApi):
         put = self._parse_put(request, given)
         if put.key:
             put = msgspec.structs.replace(put, fingerprint=_fingerprint(put, given))
+        if isinstance(request.body, bytes):
+            put = await self._add_encoding(put, request.call.header(_ENCODING))
         if self._context.draining:
             reply = await self._find_repeated(request, put)
         else:
@@ -188,6 +192,21 @@ class PutApi(QueueApi):
             case r.KeyReused():
                 raise Rejected("key-reused")
         raise explain_no_room(reply)
+
+    async def _add_encoding(self, put: operations.Put, encoding: str | None) -> operations.Put:
+        """Return the put with the encoding of its raw body as a header, if it can have another.
+
+        Version 0.4 ignores the encoding, so it neither causes a rejection nor changes the
+        fingerprint.
+        """
+        if not encoding or encoding.lower() == "identity":
+            return put
+        try:
+            await self._require(TRACKING_LEVEL)
+        except Rejected:
+            return put
+        extended = msgspec.structs.replace(put, headers=(*put.headers, (_ENCODING, encoding)))
+        return put if find_problem(extended) else extended
 
     async def _find_repeated(self, request: RoutedRequest, put: operations.Put) -> object:
         """Return the reply to an earlier request with the same idempotency key.
