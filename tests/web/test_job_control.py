@@ -76,6 +76,32 @@ def test_all_forms_of_put_accept_headers_and_a_time_limit(listener):
     assert all(options.items() <= job.items() for job in [*jobs, show(listener)])
 
 
+@pytest.mark.parametrize("jobs", [{"body": "x"}, [{"body": "x"}, {"json": 1, "delay_s": 0}]])
+def test_request_headers_apply_to_the_jobs_of_a_json_body(listener, jobs):
+    listener.request("POST", PUT, {"body": "parent"}, {**JSON, "Raftd-Open": "60"})
+    headers = {"Raftd-Delay": "30", "Raftd-Priority": "5", "Raftd-TTR": "7", "Raftd-TTL": "90"}
+    headers |= {"Raftd-Time-Limit": "9", "Raftd-Headers": '{"a": "b"}'}
+    headers |= {"Raftd-Group": "g", "Raftd-Parent": "1"}
+    expected = {"state": "delayed", "delay_s": 30, "priority": 5, "ttr_s": 7, "time_limit_s": 9}
+    expected |= {"headers": {"a": "b"}, "group": "g", "parent": 1}
+    status, stored = listener.request("POST", PUT, jobs, JSON | headers)
+    assert status == 201
+    for id in stored["ids"]:
+        assert {name: show(listener, id).get(name) for name in expected} == expected
+        assert listener.node.machine.policies.ttls.get(id) == 90_000
+
+
+def test_fields_of_a_json_body_take_precedence_over_request_headers(listener):
+    headers = {"Raftd-Delay": "30", "Raftd-Priority": "5", "Raftd-Headers": '{"a": "1", "b": "1"}'}
+    job = {"body": "x", "priority": 0, "headers": {"a": "2"}}
+    jobs = [job | {"delay_s": 10}, job | {"run_at": "2001-01-01T00:00:00Z"}]
+    assert listener.request("POST", PUT, jobs, JSON | headers)[0] == 201
+    assert [
+        (job["delay_s"], job["priority"], job["headers"])
+        for job in (show(listener, 1), show(listener, 2))
+    ] == [(10, 0, {"a": "2", "b": "1"}), (0, 0, {"a": "2", "b": "1"})]
+
+
 @pytest.mark.parametrize(
     ("encoding", "given", "stored"),
     [
@@ -136,6 +162,7 @@ def test_idempotency_key_covers_headers_in_any_order(listener):
         (("POST", PUT, [{"body": "x", "headers": {"a": ""}}, {"body": "x"}]), 422, "`headers`"),
         (("POST", PUT, [{"body": "x", "time_limit_s": 1}, {"body": "x"}]), 422, "`time_limit_s`"),
         (("POST", PUT, b"x", {**RAW, "Raftd-Headers": "a=b"}), 422, "Raftd-Headers"),
+        (("POST", PUT, {"body": "x"}, {**JSON, "Raftd-Delay": "soon"}), 400, "Raftd-Delay"),
         (("PUT", "/v1/schedules/s", {"tube": "t", "every_s": 1, "headers": {"": ""}}), 422, "name"),
         (("POST", "/v1/jobs/1/progress", {"token": 1, "fraction": 1.1}), 400, "fraction"),
         (("POST", "/v1/jobs/cancel", {"ids": list(range(1, 402))}), 400, "400"),

@@ -20,7 +20,7 @@ from raftd.schema import replies as r
 from raftd.schema.levels import TRACKING_LEVEL
 from raftd.schema.users import Right
 from raftd.web.http.problems import RETRY_SOON, Rejected
-from raftd.web.http.routing import RAW, BadRequest, RoutedRequest, convert, refuse, route
+from raftd.web.http.routing import BadRequest, RoutedRequest, convert, refuse, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import OPERATION_PROBLEMS, QueueApi
 from raftd.wire.policy_document import Seconds
@@ -121,8 +121,8 @@ class NewJob(JobFields):
 NewJobs = NewJob | Annotated[list[NewJob], Meta(min_length=1, max_length=MAX_JOBS_PER_PUT)]
 
 
-class _RawJob(Struct, kw_only=True):
-    """The request headers for a job with a raw body."""
+class _Options(Struct, kw_only=True):
+    """The request headers that set the options of jobs."""
 
     priority: s.Priority | UnsetType = field(default=UNSET, name="Raftd-Priority")
     delay_s: s.Delay = field(default=0, name="Raftd-Delay")
@@ -144,7 +144,8 @@ class _Targets(s.Input):
     only_existing: bool = False
 
 
-_RAW_HEADERS = [item.encode_name for item in msgspec.structs.fields(_RawJob)]
+_OPTION_HEADERS = [item.encode_name for item in msgspec.structs.fields(_Options)]
+_DEFAULT_JOB = NewJob()
 
 
 class PutApi(QueueApi):
@@ -156,7 +157,7 @@ class PutApi(QueueApi):
         also=(200,),
         body=NewJobs,
         query=_Targets,
-        raw=_RawJob,
+        raw=_Options,
         key=Key,
         problems=("no-such-tube", "key-reused", "draining", *JOB_PROBLEMS),
         links=_PUT_LINKS,
@@ -270,13 +271,22 @@ def to_put(machine: StateMachine, tube: str, given: Sequence[JobFields]) -> oper
 
 
 def _read_jobs(request: RoutedRequest) -> list[NewJob]:
-    """Return the jobs in a JSON body, or the job in a raw body. Raises BadRequest."""
-    if not isinstance(request.body, bytes):
-        return request.body if isinstance(request.body, list) else [request.body]
+    """Return the jobs in the body, with the options in the request headers. Raises BadRequest."""
+    body, options = request.body, _read_options(request)
+    if isinstance(body, bytes):
+        return [NewJob(base64=body, **options)]
+    jobs = body if isinstance(body, list) else [body]
+    return [_add_options(job, options) for job in jobs] if options else jobs
+
+
+def _read_options(request: RoutedRequest) -> dict[str, Any]:
+    """Return the fields of `NewJob` that the request headers specify. Raises BadRequest."""
     headers = {
-        name: value for name in _RAW_HEADERS if (value := request.call.header(name)) is not None
+        name: value for name in _OPTION_HEADERS if (value := request.call.header(name)) is not None
     }
-    options = msgspec.structs.asdict(convert(headers, _RawJob, f"headers of {RAW}"))
+    if not headers:
+        return {}
+    options = msgspec.structs.asdict(convert(headers, _Options, "request headers"))
     try:
         # The values of request headers have been decoded as Latin-1.
         options["headers"] = msgspec.json.decode(
@@ -288,7 +298,23 @@ def _read_jobs(request: RoutedRequest) -> list[NewJob]:
         options["group"] = options["group"].encode("latin-1").decode()
     except UnicodeError:
         raise BadRequest("Raftd-Group: must be UTF-8", "bad-job") from None
-    return [NewJob(base64=request.body, **options)]
+    return options
+
+
+def _add_options(job: NewJob, options: dict[str, Any]) -> NewJob:
+    """Return the job with the options for the fields that have their default value.
+
+    A contradiction is not an error, because versions up to 0.5 accept it and follow the body.
+    """
+    added = {
+        name: value
+        for name, value in options.items()
+        if getattr(job, name) == getattr(_DEFAULT_JOB, name)
+    }
+    added["headers"] = options["headers"] | job.headers
+    if job.run_at is not UNSET:
+        added.pop("delay_s", None)
+    return msgspec.structs.replace(job, **added)
 
 
 def _new_job(machine: StateMachine, tube: str, job: JobFields) -> operations.NewJob:
