@@ -921,7 +921,7 @@ class AsyncClient(AsyncDriver):
         await self._call(tube_calls.pause(tube, seconds))
 
     async def resume(self, tube: str) -> None:
-        """End the pause of a tube. Raises NotFound."""
+        """End the pause of a tube. Do nothing if the tube is not paused or does not exist."""
         await self._call(tube_calls.pause(tube, 0))
 
     async def stats(self, tube: str) -> Stats | None:

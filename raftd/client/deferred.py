@@ -992,7 +992,7 @@ class TwistedClient(TwistedDriver):
         return self._call(tube_calls.pause(tube, seconds))
 
     def resume(self, tube: str) -> Deferred[None]:
-        """End the pause of a tube. Raises NotFound."""
+        """End the pause of a tube. Do nothing if the tube is not paused or does not exist."""
         return self._call(tube_calls.pause(tube, 0))
 
     def stats(self, tube: str) -> Deferred[Stats | None]:

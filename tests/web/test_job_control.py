@@ -376,6 +376,13 @@ def test_pause_outlasts_the_last_job_of_its_tube(listener):
     assert listener.request("GET", "/v1/tubes/t")[0] == 404
 
 
+def test_tube_that_does_not_exist_can_be_resumed_but_not_paused(listener):
+    for call in ("/v1/tubes/t/resume",), ("/v1/tubes/t/pause", {"seconds": 0}):
+        status, tube = listener.request("POST", *call)
+        assert (status, tube.get("pause_left_s")) == (200, 0)
+    assert listener.problem("POST", "/v1/tubes/t/pause") == (404, "no-such-tube")
+
+
 def test_a_delay_of_0_applies_to_repeated_failures(listener):
     listener.request("POST", PUT, {"body": "x"})
     for _ in range(3):

@@ -320,7 +320,12 @@ def pause(tube: str, seconds: float | None, cluster: ClusterClient) -> None:
 @click.argument("tube")
 @cluster_options()
 def resume(tube: str, cluster: ClusterClient) -> None:
-    """End the pause of TUBE."""
+    """End the pause of TUBE. Succeed also if it is not paused or does not exist."""
+    from raftd.client.errors import NotAuthorized
+
+    with suppress(NotAuthorized):  # the user may lack the right to read
+        if cluster.client.stats(tube) is None:  # its name may be misspelled
+            click.echo(f"tube {tube!r} does not exist, so it is not paused", err=True)
     cluster.client.resume(tube)
 
 

@@ -44,7 +44,9 @@ def kick(tube: str, count: int, state: KickState) -> Call[int]:
 def pause(tube: str, seconds: Duration | None) -> Call[None]:
     pause_ms = ENDLESS_PAUSE_MS if seconds is None else milliseconds("seconds", seconds)
     operation = operations.Pause(text("tube", tube), pause_ms)
-    return Call(operation, r.Paused, ignore, partial(_reject, tube, "does not exist"))
+    # An unused tube is removed when its pause ends, so a repeated resume does not find it.
+    success = r.Paused if pause_ms else (r.Paused, r.NotFound)
+    return Call(operation, success, ignore, partial(_reject, tube, "does not exist"))
 
 
 def declare(tube: str, temporary: bool) -> Call[bool]:

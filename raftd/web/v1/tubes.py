@@ -171,15 +171,15 @@ class TubeApi(QueueApi):
             request, ENDLESS_PAUSE_MS if seconds is UNSET else s.ms(seconds)
         )
 
-    @route("POST", "/v1/tubes/{tube}/resume", problems=("no-such-tube", "outcome-unknown"))
+    @route("POST", "/v1/tubes/{tube}/resume", problems=("outcome-unknown",))
     async def _resume(self, request: RoutedRequest) -> s.TubeView:
-        """End the pause of a tube."""
+        """End the pause of a tube, if it has one."""
         return await self._set_pause(request, 0)
 
     async def _set_pause(self, request: RoutedRequest, pause_ms: int) -> s.TubeView:
         name = request.parts["tube"]
         reply = await self._perform(request, operations.Pause(name, pause_ms))
-        if not isinstance(reply, r.Paused):
+        if pause_ms and not isinstance(reply, r.Paused):
             raise Rejected("no-such-tube")
         machine = self._node.machine
         # An unused tube is removed when its pause ends.

@@ -274,6 +274,26 @@ def test_tube_is_paused_until_it_is_resumed(raftd, queue, tube):
     assert queue.reserve(tube, timeout=20) is not None
 
 
+def test_resume_can_be_repeated(raftd, queue, tube):
+    id = queue.put(tube, "a")
+    raftd(f"tube pause {tube}")
+    queue.cancel(id)
+    assert raftd(f"tube resume {tube}").stderr == ""
+    assert "does not exist" in raftd(f"tube resume {tube}").stderr
+    raftd(f"tube pause {tube} 0")
+    queue.resume(tube)
+    assert queue.stats(tube) is None
+
+
+def test_resume_needs_no_right_to_read(raftd, queue, tube, monkeypatch):
+    queue.put(tube, "a")
+    queue.pause(tube)
+    monkeypatch.setattr(Client, "stats", Mock(side_effect=NotAuthorized("no right to read")))
+    raftd(f"tube resume {tube}")
+    assert Client.stats.called
+    assert queue.reserve(tube, timeout=20) is not None
+
+
 def test_durations_and_progress_are_rounded_down():
     durations = [format_duration(seconds) for seconds in (0.9, 119, 120, 7_200, 259_199)]
     assert durations == ["0 s", "119 s", "2 min", "2 h", "2 d"]
