@@ -633,7 +633,10 @@ class Client(ThreadDriver):
         group: str = "",
         parent: int = 0,
     ) -> list[int]:
-        """Put up to 1,000 jobs atomically and return their ids. See `put` for the arguments."""
+        """Put up to 1,000 jobs atomically and return their ids. See `put` for the arguments.
+
+        Copies count toward this limit. Raises Refused for more jobs; split them into several calls.
+        """
         encoded = list(arguments.bodies(bodies, json))
         options = PutOptions(
             delay=delay,

@@ -673,7 +673,10 @@ class TwistedClient(TwistedDriver):
         group: str = "",
         parent: int = 0,
     ) -> Deferred[list[int]]:
-        """Put up to 1,000 jobs atomically and return their ids. See `put` for the arguments."""
+        """Put up to 1,000 jobs atomically and return their ids. See `put` for the arguments.
+
+        Copies count toward this limit. Raises Refused for more jobs; split them into several calls.
+        """
 
         async def run() -> list[int]:
             encoded = list(arguments.bodies(bodies, json))

@@ -58,6 +58,7 @@ MAX_POLICIES_PER_OPERATION = 1_000
 
 #: Maximum number of tubes in a reserve or a subscription, and of additional tubes in a put.
 MAX_TUBES_PER_REQUEST = 100
+_SPLIT_PUT = "split the jobs into several puts"
 _U32 = 0xFFFF_FFFF
 _MAX_MS = _U32 * 1000
 _MAX_ID = (1 << 63) - 1
@@ -118,7 +119,8 @@ def _check_put(put: operations.Put) -> str:
         return "copy_to: must not contain the same tube twice"
     if len(put.copy_to) * operations.total_body_bytes(put.jobs) > MAX_COPIED_BYTES:
         return f"copy_to: the total size of the copies must be at most {MAX_COPIED_BYTES:,} bytes"
-    return _check_count("jobs", len(put.jobs) * len(put.tubes), MAX_JOBS_PER_PUT)
+    remedy = f"copies count too, so {_SPLIT_PUT}"
+    return _check_count("jobs", len(put.jobs) * len(put.tubes), MAX_JOBS_PER_PUT, remedy)
 
 
 def _has_delay(put: operations.Put) -> bool:
@@ -166,8 +168,12 @@ def _check_range(name: str, number: int, maximum: int, minimum: int = 0) -> str:
     )
 
 
-def _check_count(name: str, count: int, maximum: int) -> str:
-    return "" if 1 <= count <= maximum else f"{name}: count must be between 1 and {maximum}"
+def _check_count(name: str, count: int, maximum: int, remedy: str = "") -> str:
+    """Check the length of a list. `remedy` applies if the list is too long."""
+    if 1 <= count <= maximum:
+        return ""
+    problem = f"{name}: count must be between 1 and {maximum}"
+    return f"{problem}, not {count}; {remedy}" if count and remedy else problem
 
 
 def _up_to(maximum: int, minimum: int = 0) -> _Check:
@@ -184,9 +190,9 @@ def _unless_empty(check: _Check) -> _Check:
     return lambda name, value: check(name, value) if value else ""
 
 
-def _list_of(check: _Check, max_items: int) -> _Check:
+def _list_of(check: _Check, max_items: int, remedy: str = "") -> _Check:
     def check_list(name: str, items: list[Any]) -> str:
-        if problem := _check_count(name, len(items), max_items):
+        if problem := _check_count(name, len(items), max_items, remedy):
             return problem
         for item in items:
             if problem := check(name, item):
@@ -322,7 +328,7 @@ _CHECKS: dict[str, _Check] = {
 }
 #: Checks for fields whose meaning depends on the struct.
 _SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
-    (operations.Put, "jobs"): _list_of(_check_new_job, MAX_JOBS_PER_PUT),
+    (operations.Put, "jobs"): _list_of(_check_new_job, MAX_JOBS_PER_PUT, _SPLIT_PUT),
     (operations.SetValue, "tube"): _check_result_tube,
     (operations.SetValue, "key"): _check_unique_key,
     (operations.DeleteAndPut, "job"): _check_job_id,

@@ -114,6 +114,13 @@ def test_put_many_and_reserve_many(queue, tube):
     assert (queue.stats(tube).reserved, queue.stats(tube).total_jobs) == (97, 250)
 
 
+def test_put_many_names_its_limit_and_the_remedy(queue, tube):
+    for count, copy_to in (1_002, []), (501, [f"{tube}-copy"]):
+        with pytest.raises(Refused, match=r"1 and 1000, not 1002; .*split the jobs into several"):
+            queue.put_many(tube, ["x"] * count, copy_to=copy_to)
+    assert queue.stats(tube) is None
+
+
 def test_reserve_a_thousand_jobs(queue, tube):
     ids = queue.put_many(tube, ["x"] * 1_000)
     jobs = queue.reserve_many(tube, count=1_000, timeout=0)
