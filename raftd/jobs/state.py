@@ -132,8 +132,9 @@ class Queue:
         #: Declared tubes in order of declaration, and the users that declared them
         #: (`Access.identity`, "" without authentication).
         self.declarations: dict[str, str] = {}
-        #: The tubes that are not removed before their pause ends.
-        self.kept_by_pause: set[str] = set()
+        #: The tubes that are not removed before their pause ends, and the users toward whose quota
+        #: they count ("" for a declared tube, which already counts).
+        self.kept_by_pause: dict[str, str] = {}
         self.space = Space()
         #: Derived from the state after each entry, since feature level 9
         #: (`capacity/kept_data_eviction.py`).
@@ -333,4 +334,13 @@ class Queue:
         """Record that the user `owner` (`Access.identity`, or "") declared a tube."""
         self.declarations[name] = owner
         if owner:
-            self.access.declared_counts[owner] += 1
+            self.access.tube_counts[owner] += 1
+
+    def set_kept_by_pause(self, name: str, owner: str | None) -> None:
+        """Record that a pause keeps a tube for the user `owner`, or with None, no longer does."""
+        if previous := self.kept_by_pause.pop(name, ""):
+            self.access.tube_counts[previous] -= 1
+        if owner is not None:
+            self.kept_by_pause[name] = owner
+        if owner:
+            self.access.tube_counts[owner] += 1

@@ -84,7 +84,7 @@ class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
     `jobs_per_s` and `bytes_per_s` limit puts; a burst can use several seconds' worth of quota.
     `connections` is the number of connections to each node, which also limits the commands in
-    progress. `tubes` is the number of declared tubes.
+    progress. `tubes` is the number of declared or paused tubes.
     """
 
     jobs_per_s: int = 0

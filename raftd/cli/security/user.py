@@ -273,7 +273,9 @@ def user_passwd(
     help="Maximum connections to each node, or 0 for no limit.",
 )
 @click.option(
-    "--tubes", type=click.IntRange(0, 1 << 20), help="Maximum declared tubes, or 0 for no limit."
+    "--tubes",
+    type=click.IntRange(0, 1 << 20),
+    help="Maximum declared or paused tubes, or 0 for no limit.",
 )
 @admin_options()
 def user_quota(name: str, cluster: ClusterClient, **limits: int | None) -> None:

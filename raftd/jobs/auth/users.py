@@ -119,8 +119,8 @@ class Access:
         #: User (`identity`) that reserved each job, by job id. Reservations that were made before
         #: the first user was added or before `RESERVATION_OWNER_LEVEL` are not tracked.
         self.holders: dict[int, str] = {}
-        #: Number of declared tubes for each user (`identity`).
-        self.declared_counts: Counter[str] = Counter()
+        #: Number of tubes that each user (`identity`) has declared, or keeps with a pause.
+        self.tube_counts: Counter[str] = Counter()
         #: Incremented whenever a user is added, changed or removed.
         self.generation = 0
         self._by_digest: dict[bytes, tuple[str, Token]] = {}
@@ -310,13 +310,13 @@ class Access:
         is_locked_out = affected and not any(user.can_operate(methods, login) for user in users)
         return affected[0] if is_locked_out else ""
 
-    def can_declare_tube(self, login: Login | None, now_ms: int) -> bool:
-        """Return whether the user's quota allows declaring another tube."""
+    def can_keep_tube(self, login: Login | None, now_ms: int) -> bool:
+        """Return whether the user's quota allows another declared or paused tube."""
         user = self._find_principal(login, now_ms).user
         return (
             user is None
             or not user.quota.tubes
-            or self.declared_counts[self.identity(login, now_ms)] < user.quota.tubes
+            or self.tube_counts[self.identity(login, now_ms)] < user.quota.tubes
         )
 
     def find_payer(self, login: Login | None, now_ms: int) -> User | None:

@@ -15,7 +15,7 @@ from raftd.limits import MAX_SESSION_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import PAUSES_LEVEL
+from raftd.schema.levels import PAUSE_QUOTA_LEVEL, PAUSES_LEVEL
 from raftd.schema.policy import PolicyChange
 
 
@@ -23,7 +23,8 @@ def pause(queue: Queue, session: AnySession, pause: o.Pause | c.PauseTube) -> r.
     """Begin, replace or end the pause of a tube.
 
     A pause keeps its tube, so that it outlasts a restart of the workers. `pause-tube` does not, as
-    in beanstalkd. Without room for further tubes, a pause still applies while the tube exists.
+    in beanstalkd. Without room or quota for further tubes, a pause still applies while the tube
+    exists, because a user must be able to stop a failing tube.
     """
     tube = queue.tubes.get(pause.tube)
     if tube is None:
@@ -35,15 +36,24 @@ def pause(queue: Queue, session: AnySession, pause: o.Pause | c.PauseTube) -> r.
         return r.Paused()
     _set_pause(queue, tube, pause.pause_ms)
     if type(pause) is o.Pause and queue.level >= PAUSES_LEVEL and queue.has_memory_for_tubes(1):
-        queue.kept_by_pause.add(tube.name)
+        _keep_paused_tube(queue, session, tube)
     return r.Paused()
+
+
+def _keep_paused_tube(queue: Queue, session: AnySession, tube: Tube) -> None:
+    if tube.name in queue.kept_by_pause:
+        return
+    if tube.is_declared or queue.level < PAUSE_QUOTA_LEVEL:
+        queue.set_kept_by_pause(tube.name, "")
+    elif queue.access.can_keep_tube(session.login, queue.now_ms):
+        queue.set_kept_by_pause(tube.name, permissions.identity(queue, session))
 
 
 def resume(queue: Queue, tube: Tube) -> None:
     _set_pause(queue, tube, 0)
     reservations.dispatch(queue, tube)
     if tube.name in queue.kept_by_pause:
-        queue.kept_by_pause.remove(tube.name)
+        queue.set_kept_by_pause(tube.name, None)
         queue.drop_if_unused(tube)
 
 
@@ -69,8 +79,11 @@ def declare(
         return r.TooMany()
     if is_new:
         owner = permissions.identity(queue, session)
-        if owner and not access.can_declare_tube(session.login, queue.now_ms):
+        is_counted = queue.kept_by_pause.get(name) == owner
+        if owner and not is_counted and not access.can_keep_tube(session.login, queue.now_ms):
             return r.OverQuota()
+        if name in queue.kept_by_pause:
+            queue.set_kept_by_pause(name, "")
         queue.add_declaration(name, owner)
         audit.record(queue, session, "declare", name)
     tube = queue.tube(name)
@@ -102,9 +115,9 @@ def undeclare(
 def _remove_declaration(queue: Queue, tube: Tube) -> None:
     owner = queue.declarations.pop(tube.name, "")
     if owner:
-        queue.access.declared_counts[owner] -= 1
+        queue.access.tube_counts[owner] -= 1
     tube.is_declared = False
-    queue.kept_by_pause.discard(tube.name)
+    queue.set_kept_by_pause(tube.name, None)
     tube_expiry.reset(queue, tube, is_temporary=False)
     queue.drop_if_unused(tube)
 

@@ -91,7 +91,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "buried": [id for _, id in tube.buried],
             "waiting": [waiter.id for waiter in tube.waiters],
             "paused until": tube.pause_until_ms or None,
-            "kept by pause": tube.name in machine.kept_by_pause,
+            "kept by pause": machine.kept_by_pause.get(tube.name),
             "bytes": tube.bytes,
             "policy": [tube.version, tube.bucket_full_us, tube.limited_until_ms or None, tube.base]
             if tube.policy is not None
@@ -460,6 +460,7 @@ def describe_model(model: Model) -> list[Description]:
 def _describe_tube(model: Model, name: str) -> Description:
     counts = [len(model.in_state(state, name)) for state in _STATES]
     sessions = [*model.sessions.values(), *model.closing]
+    pause_owner = "" if name in model.topics else model.owners.get(name)
     return {
         "counts": [*counts, _urgent(model, name), sum(counts)],
         "buried": [
@@ -468,7 +469,7 @@ def _describe_tube(model: Model, name: str) -> Description:
         ],
         "waiting": [model.waiter_id(waiter) for waiter in model.waiters(name)],
         "paused until": model.pauses.get(name),
-        "kept by pause": name in model.kept_by_pause,
+        "kept by pause": pause_owner if name in model.kept_by_pause else None,
         "bytes": sum(len(job["body"]) for job in model.jobs.values() if job["tube"] == name),
         "policy": [model.policies[name][field] for field in ("version", "next", "limited", "base")]
         if name in model.policies

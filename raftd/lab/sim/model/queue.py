@@ -149,7 +149,7 @@ class Model:
         self.set_owners: dict[int, str] = {}
         self.level = 0
         self.topics: list[str] = []
-        #: The user who declared each topic (`access_model.identity`).
+        #: The user who declared each tube, or whose pause keeps it (`access_model.identity`).
         self.owners: dict[str, str] = {}
         self.users: dict[str, access.User] = {}
         self.temporary: set[str] = set()

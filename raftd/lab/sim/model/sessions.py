@@ -56,7 +56,7 @@ _ATTEMPTS_LEVEL = _BACKOFF_LEVEL = 7
 #: Feature level from which a stored reply is repeated even if the user has lost the right.
 _REPEAT_LEVEL = 8
 #: Feature level from which a pause keeps its tube.
-_PAUSES_LEVEL = 10
+_PAUSES_LEVEL, _PAUSE_QUOTA_LEVEL = 10, 11
 #: Feature level from which the periods of a session begin again after an outage.
 _SILENCE_LEVEL = 11
 _DEFAULT_BACKOFF = {"backoff": [100], "factor": 2_000, "longest": 10_000}
@@ -774,9 +774,14 @@ def _keep_failure(model: Model, job: Job, error: str, traceback: str = "") -> No
 
 def _pause(model: Model, session: Session, id: int, tube: str, pause_ms: int) -> Any:
     can_keep = model.level >= _PAUSES_LEVEL and not model.exceeds_max_tubes(1)
-    if pause_ms and can_keep and tube in model.tubes():
+    key, counts = session["key"], model.level >= _PAUSE_QUOTA_LEVEL
+    has_quota = not counts or access.can_declare(model, key, tube)
+    if pause_ms and can_keep and has_quota and tube in model.tubes():
+        if tube not in model.topics and tube not in model.kept_by_pause:
+            owner = access.identity(model, access.find_login(model, key))
+            model.owners[tube] = owner if counts else ""
         model.kept_by_pause.add(tube)
-    return model.run_line_command(13, session["key"], tube, pause_ms)
+    return model.run_line_command(13, key, tube, pause_ms)
 
 
 def _declare(model: Model, session: Session, id: int, tube: str, temporary: bool = False) -> Any:

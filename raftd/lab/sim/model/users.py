@@ -211,10 +211,13 @@ def jobs_created(model: Model, user: User | None, jobs: int, size: int) -> None:
 
 
 def can_declare(model: Model, key: Key, tube: str) -> bool:
+    """Return whether the quota of the session's user allows declaring or keeping the tube."""
     user, owner = find_session_user(model, key), identity(model, find_login(model, key))
-    if user is None or tube in model.topics:
+    is_counted = tube in model.kept_by_pause and model.owners[tube] == owner
+    if user is None or tube in model.topics or is_counted:
         return True
-    return not 0 < user["quota"][3] <= sum(model.owners[name] == owner for name in model.topics)
+    kept = {*model.topics, *model.kept_by_pause}
+    return not 0 < user["quota"][3] <= sum(model.owners[name] == owner for name in kept)
 
 
 # -- changes ------------------------------------------------------------------------------------

@@ -284,7 +284,7 @@ def _no_entry_proposed_for_remaining_work(original: Any) -> Any:
 )
 def _pause_removed_with_its_empty_tube(original: Any) -> Any:
     def drop_if_unused(self: Queue, tube: Tube) -> None:
-        kept, self.kept_by_pause = self.kept_by_pause, set()
+        kept, self.kept_by_pause = self.kept_by_pause, {}
         original(self, tube)
         self.kept_by_pause = kept
 
