@@ -202,8 +202,9 @@ def _group_row(group: GroupStats) -> list[str]:
 
 #: Reasons why a replay skips jobs, by action.
 _SKIP_REASONS = {
-    "move": "The destination tube is full, or the jobs are buried and require --to or --kick",
-    "kick": "Dead letters are already ready and cannot be kicked",
+    "move": "The destination tube is full, other jobs have their unique keys, or the jobs are "
+    "buried and require --to or --kick",
+    "kick": "Other jobs have their unique keys, or they are dead letters, which are already ready",
     "delete": "The jobs no longer exist or are reserved by a worker",
 }
 

@@ -18,6 +18,7 @@ from raftd.jobs.model.session import AnySession
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import overflow_and_dead_letters, records, unique_keys
 from raftd.jobs.state import Queue
+from raftd.jobs.workflows import parents_and_replacements
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r
 from raftd.schema.levels import (
@@ -157,6 +158,8 @@ def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) 
     if operation.action == "move":
         target = operation.to or queue.policy_record(job).origin
     if queue.level >= UNIQUE_LEVEL and unique_keys.is_key_taken(queue, job, target):
+        return False
+    if parents_and_replacements.is_outdated(queue, job, target):
         return False
     if target == job.tube.name:
         return type(job_operations.kick_job(queue, session, job.id)) is r.Kicked

@@ -35,7 +35,7 @@ class JobEventKind(StrEnum):
     DROPPED = "dropped"  # removed from a full tube
     CANCELLED = "cancelled"  # removed because it was cancelled
     REPLACED = "replaced"  # by a put with the same unique key
-    SUPERSEDED = "superseded"  # removed after an attempt, because its replacement was waiting
+    SUPERSEDED = "superseded"  # removed instead of a retry, because it has a replacement
     RESTORED = "put-back"  # restored: the reply to the delete could not be sent
 
 

@@ -157,7 +157,9 @@ def move_job(queue: Queue, job: Job, target: Tube) -> None:
 def clear_dead_state(queue: Queue, job: Job) -> None:
     """Mark `job` as no longer dead, and reclaim its unique key unless another job holds it."""
     record = queue.policies.policy_records[job.id]
-    add_to_dead_count(queue, job.tube, -(record.dead_reason != ""))
+    if record.dead_reason:
+        add_to_dead_count(queue, job.tube, -1)
+        queue.workflows.replacements.pop(job.id, 0)
     record.dead_reason = record.origin = ""
     record.died_ms = record.attempts = 0
     if unique_keys.has_expired_key(queue, job) or unique_keys.is_key_taken(

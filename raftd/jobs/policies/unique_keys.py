@@ -38,6 +38,14 @@ def set_unique_key(queue: Queue, job: Job, unique: Unique) -> None:
     queue.policies.unique_key_bytes += text_bytes(unique.key)
 
 
+def copy_key(queue: Queue, source: Job, dead_job: Job) -> None:
+    """Record the key of `source` for a dead job without a key, which can reclaim it later."""
+    key, record = queue.policy_record(source), queue.edit_policy_record(dead_job)
+    record.unique, record.until_reserved = key.unique, key.until_reserved
+    record.unique_until_ms = key.unique_until_ms
+    queue.policies.unique_key_bytes += text_bytes(key.unique)
+
+
 def free_unique_key(queue: Queue, job: Job, *, keep_key: bool = False) -> None:
     """Release the job's unique key, if any, so that other jobs in the tube can use it.
 

@@ -14,10 +14,10 @@ from bisect import bisect_left
 
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import WAITING_MS, Job
-from raftd.jobs.policies import records
+from raftd.jobs.policies import records, unique_keys
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows.tables import Parent
-from raftd.schema.levels import WORKFLOW_ENDINGS_LEVEL
+from raftd.schema.levels import DEAD_REPLACED_LEVEL, WORKFLOW_ENDINGS_LEVEL
 from raftd.schema.replies import JobOutcome
 
 
@@ -100,14 +100,33 @@ def is_superseded(queue: Queue, job: Job) -> bool:
     )
 
 
+def is_outdated(queue: Queue, job: Job, tube: str) -> bool:
+    """Return whether `job` has died after it was replaced, and `tube` has a newer job with its key.
+
+    A dead replacement counts too, because the same kick or replay can bring it back.
+    """
+    id = queue.workflows.replacements.get(job.id)
+    if id is None or not queue.policy_record(job).dead_reason:
+        return False
+    newer = queue.jobs.get(id)
+    if newer is not None and tube == (queue.policy_record(newer).origin or newer.tube.name):
+        return True
+    return unique_keys.is_key_taken(queue, job, tube)
+
+
 def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     """Inform the jobs that wait for `job`, which has died or is being removed.
 
     Only the first end of a job counts.
     """
     workflows = queue.workflows
-    replacement = queue.jobs.get(workflows.replacements.pop(job.id, 0))
+    replacement = queue.jobs.get(workflows.replacements.get(job.id, 0))
+    can_return = outcome == "dead" and queue.level >= DEAD_REPLACED_LEVEL
+    if not can_return:
+        workflows.replacements.pop(job.id, 0)
     if replacement is not None and replacement.is_waiting:
+        if can_return:
+            unique_keys.copy_key(queue, replacement, job)
         end_wait(queue, replacement)
     parent_id = workflows.parent_ids.get(job.id)
     if parent_id is None:

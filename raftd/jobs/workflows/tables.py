@@ -75,6 +75,7 @@ class Workflows:
             tables, sizes.PENDING_CHILD, is_paged=True, weight=0
         )
         #: For a job that was replaced while it was reserved, the job that waits for its end.
+        #: A dead job keeps its entry until it returns or is removed.
         self.replacements: dict[int, int] = {}
 
     def find_group_name(self, id: int) -> str:

@@ -214,6 +214,88 @@ def test_a_replaced_job_dies_after_its_last_attempt():
     assert (queue.outcome(1), queue.drain()) == ("dead", [2])
 
 
+def replay(queue, tube="mail", action="move", to=""):
+    """Return the numbers of replayed and skipped jobs."""
+    queue.restarted()
+    reply = queue.request(o.Replay(o.Selection(tube), action, to))
+    return reply.done, reply.skipped
+
+
+@pytest.mark.parametrize(("dead_letter", "action"), [("dead", "move"), ("", "move"), ("", "kick")])
+def test_a_dead_job_is_replayed_only_after_its_replacements(dead_letter, action):
+    queue = with_replacement(mail=Policy(1, dead_letter=dead_letter))
+    queue.fail(1)
+    for id in 2, 3:
+        assert queue.ids() == [id]
+        assert replay(queue, dead_letter or "mail", action) == (0, 1)
+        if id == 2:
+            queue.send(unique=KEY)
+        queue.finish(id)
+    assert replay(queue, dead_letter or "mail", action) == (1, 0)
+    assert queue.ids() == [1]
+    queue.send(unique=KEY)
+    assert queue.ids() == []
+    queue.finish(1)
+    assert queue.drain() == [4]
+    assert queue.is_empty()
+
+
+def test_a_replaced_job_that_has_expired_is_not_replayed_beside_its_replacement():
+    queue = with_replacement(mail=Policy(ttl_ms=1_000, on_expire="dead_letter", dead_letter="dead"))
+    queue.later(1_000)
+    queue.change(o.Release, 1)
+    assert (queue.ids(), replay(queue, "dead")) == ([2], (0, 1))
+    assert replay(queue, "dead", to="other") == (1, 0)
+
+
+@pytest.mark.parametrize("kick", [o.KickJobs([1]), o.Kick("mail", 1)])
+def test_a_kick_removes_a_dead_job_whose_replacement_runs(kick):
+    queue = with_replacement(mail=Policy(1))
+    queue.fail(1)
+    assert queue.ids() == [2]
+    queue.request(kick)
+    assert (queue.ids(), queue.outcome(1)) == ([], "dead")
+    queue.finish(2)
+    assert queue.is_empty()
+
+
+def test_a_kick_revives_a_dead_job_whose_replacement_has_ended():
+    queue = with_replacement(mail=Policy(1))
+    queue.fail(1)
+    assert queue.drain() == [2]
+    queue.request(o.KickJobs([1]))
+    assert queue.drain() == [1]
+
+
+@pytest.mark.parametrize("revive", [o.Kick("mail", 9), o.Replay(o.Selection("mail"), "move")])
+def test_only_the_replacement_returns_if_both_jobs_have_died(revive):
+    queue = with_replacement(mail=Policy(1))
+    queue.fail(1)
+    assert queue.ids() == [2]
+    queue.fail(2)
+    queue.request(revive)
+    assert queue.ids() == [2]
+
+
+def test_a_kick_ends_the_hold_of_a_replaced_job():
+    queue = Flows(mail=Policy(1, is_ordered=True, holds_on_dead=True))
+    queue.add("reserved", unique=KEY, group="g")
+    queue.send(unique=KEY, group="g")
+    queue.fail(1)
+    assert queue.ids() == []
+    queue.request(o.Kick("mail", 1))
+    assert queue.drain() == [2]
+
+
+@pytest.mark.parametrize("revive", [o.Kick("mail", 9), o.Replay(o.Selection("mail"), "move")])
+def test_a_dead_job_returns_beside_its_replacement_below_level_11(revive):
+    queue = with_replacement(mail=Policy(1))
+    queue.machine.level = 10
+    queue.fail(1)
+    queue.request(revive)
+    assert queue.ids() == [1, 2]
+
+
 def test_a_replaced_job_is_retried_if_its_replacement_was_deleted():
     queue = with_replacement()
     queue.finish(2)

@@ -1,8 +1,8 @@
 """Reference model of parent jobs and replacements, used by `queue.py`.
 
-A job has the id of its `parent` and of its `replacement` until it ends, or 0. A child that has died
-has a `former parent`. A job that waits for other jobs is delayed, and `WAITING_MS` is added to its
-deadline.
+A job has the id of its `parent` and of its `replacement` until it ends, or 0. A dead job keeps its
+`replacement`, and has a `former parent`. A job that waits for other jobs is delayed, and
+`WAITING_MS` is added to its deadline.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from raftd.lab.sim.model.users import NOT_FOUND, Key, Refusal
 
 WAITING_MS = 1 << 60
 _WORKFLOW_ENDINGS_LEVEL = 9
+_DEAD_REPLACED_LEVEL = 11
 _OUTCOMES = ("done", "dead", "cancelled", "expired", "removed")
 
 Model = Any  # avoids a circular import
@@ -88,10 +89,13 @@ def is_superseded(model: Model, job: Job) -> bool:
 
 
 def job_ended(model: Model, job: Job, outcome: str) -> None:
-    if job["replacement"] in model.jobs and is_waiting(model.jobs[job["replacement"]]):
-        _end_wait(model, model.jobs[job["replacement"]])
+    remembers = outcome == "dead" and model.level >= _DEAD_REPLACED_LEVEL
+    if (newer := model.jobs.get(job["replacement"])) is not None and is_waiting(newer):
+        _end_wait(model, newer)
+        if remembers:
+            job |= {name: newer[name] for name in ("unique", "unique_until", "until_reserved")}
     id = job["parent"]
-    job |= {"parent": 0, "replacement": 0}
+    job |= {"parent": 0, "replacement": job["replacement"] if remembers else 0}
     if id and outcome == "dead" and model.level >= _WORKFLOW_ENDINGS_LEVEL:
         job["former parent"] = id
     if (parent := model.parents.get(id)) is not None:

@@ -346,9 +346,20 @@ def _is_key_taken(model: Model, job: Job, tube: str) -> bool:
     return other is not None and other is not job
 
 
+def is_outdated(model: Model, job: Job, tube: str) -> bool:
+    """Return whether a replaced job is dead, and must not return to `tube`."""
+    if not job["dead_reason"] or not job["replacement"]:
+        return False
+    newer = model.jobs.get(job["replacement"])
+    is_there = newer is not None and (newer["origin"] or newer["tube"]) == tube
+    return is_there or _is_key_taken(model, job, tube)
+
+
 def _revive(model: Model, job: Job) -> None:
     """Clear a job's dead state. Drop its unique key if the key has expired or been reused."""
     loses_key = _has_expired_key(model, job) or _is_key_taken(model, job, job["tube"])
+    if job["dead_reason"]:
+        job["replacement"] = 0
     job |= {"dead_reason": "", "origin": "", "died": 0, "attempts": 0}
     if loses_key:
         free_unique_key(job)
@@ -573,6 +584,8 @@ def _replay_job(model: Model, key: tuple[int, int], action: str, target: str, jo
         return True
     target = job["tube"] if action == "kick" else target
     if model.level >= _UNIQUE_LEVEL and _is_key_taken(model, job, target):
+        return False
+    if is_outdated(model, job, target):
         return False
     if target == job["tube"]:
         if job["state"] == "ready":

@@ -1173,6 +1173,10 @@ class Model:
 
     def _kick_one(self, job: dict[str, Any]) -> None:
         self.spend(self.cost["kick"])
+        if policies.is_outdated(self, job, job["tube"]):
+            self.remove(job, "superseded")
+            self.drop_unused_tubes()
+            return
         job["kicks"] += 1
         job["state"] = "dequeued"
         policies.job_kicked(self, job)

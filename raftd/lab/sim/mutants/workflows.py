@@ -157,6 +157,19 @@ def _stale_job_retried_before_its_replacement(original: Any) -> Any:
     return lambda queue, job: False
 
 
+@mutant(
+    "dead job returns beside its replacement",
+    parents_and_replacements,
+    "is_outdated",
+    focus=Focus(
+        {**_WORKFLOWS.events, "session workflow": 600, "session kick": 60, "session replay": 60},
+        policy="max_attempts",
+    ),
+)
+def _dead_job_returns_beside_its_replacement(original: Any) -> Any:
+    return lambda queue, job, tube: False
+
+
 @mutant("successors put after a lost reservation", operation_table, "TRANSITIONS", seed=2)
 def _successors_put_after_a_lost_reservation(original: Any) -> Any:
     def delete_and_put(original: Any, queue: Queue, session: Any, step: o.DeleteAndPut) -> Any:
