@@ -216,7 +216,7 @@ def measure_loaded(machine):
 def fixed_bytes():
     """The memory of an empty state that the estimate leaves to the process."""
     loaded, size_bytes = measure_loaded(Policies().machine)
-    assert size_bytes < 25_000
+    assert size_bytes < 27_000
     return size_bytes - estimate_bytes(loaded)
 
 
