@@ -261,9 +261,11 @@ def place(
     if is_waiting:
         make_delayed(queue, job, WAITING_MS + delay_ms, event, session)
         return
-    has_ttl = (policy is not None and policy.ttl_ms) or (put is not None and put.ttl_ms)
-    if has_ttl and not (put is not None and put.is_retry):
-        records.start_ttl(queue, job)
+    if (policy is not None and policy.ttl_ms) or (put is not None and put.ttl_ms):
+        if put is not None and put.is_retry:
+            records.start_ttl_of_retry(queue, job)
+        else:
+            records.start_ttl(queue, job)
     if delay_ms > 0:
         make_delayed(queue, job, delay_ms, event, session)
     else:

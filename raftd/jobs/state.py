@@ -104,6 +104,10 @@ class Policies:
         )
         #: Per-job time to live in milliseconds, by job id.
         self.ttls: SideTable[int] = SideTable(tables, sizes.TTL, is_from_put=True, weight=0)
+        #: The end of a per-job time to live that did not start when its job was created.
+        self.own_expiries: SideTable[int] = SideTable(
+            tables, sizes.OWN_EXPIRY, is_paged=True, weight=0
+        )
         #: Jobs with a unique key, by tube and key.
         self.unique: dict[tuple[str, str], Job] = {}
         self.unique_key_bytes = 0  # total size of the keys in `policy_records`

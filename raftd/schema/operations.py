@@ -114,7 +114,7 @@ class Put(_Operation, frozen=True, tag=1):
 
     With `may_overfill`, a follow-up also has an allowance beyond the size limits of its tubes.
 
-    With `is_retry`, the jobs repeat a failed task, so the put does not start their time to live.
+    With `is_retry`, the jobs repeat a failed task, and expire like jobs that have failed.
 
     `notices` are stored if the job is buried, dies or is removed unfinished. They are ignored if
     the user may not put into their tube.

@@ -368,13 +368,13 @@ def test_message_is_buried_if_its_result_ttl_is_invalid(broker, backend, worker,
     assert "invalid result_ttl" in raftd.peek_next("invalid-ttl", "buried").error
 
 
-def test_retry_has_no_time_to_live(broker, raftd, worker):
+def test_tube_with_max_attempts_does_not_discard_a_retry(broker, raftd, worker):
     runs = []
 
     def fail_once():
         runs.append(1)
         if len(runs) == 1:
-            raftd.set_policy("retried-late", {"ttl_s": 0.01})
+            raftd.set_policy("retried-late", {"ttl_s": 0.01, "max_attempts": 3})
             raise dramatiq.Retry(delay=100)
 
     dramatiq.actor(fail_once, broker=broker, queue_name="retried-late").send()

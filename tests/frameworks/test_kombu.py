@@ -549,10 +549,12 @@ def test_routes_are_limited_and_separate_for_each_url_and_client(raftd, node_url
         assert not routes.Routes(["raftd://bob:secret@a"]).find_outdated("b", other, (b"", 0))
 
 
-@pytest.mark.parametrize(("retries", "has_ttl"), [(0, True), (1, False)])
-def test_retry_of_a_task_has_no_time_to_live(connection, raftd, retries, has_ttl):
+@pytest.mark.parametrize(
+    ("retries", "max_attempts", "has_ttl"), [(0, 3, True), (1, 3, False), (1, None, True)]
+)
+def test_time_to_live_of_a_retry(connection, raftd, retries, max_attempts, has_ttl):
     name = str(uuid4())
-    raftd.set_policy(name, {"ttl_s": 600})
+    raftd.set_policy(name, {"ttl_s": 600, "max_attempts": max_attempts})
     connection.Producer().publish(1, routing_key=name, headers={"task": "a", "retries": retries})
     job = raftd.reserve(name, timeout=10)
     job.delete()

@@ -539,9 +539,9 @@ def test_worker_warns_if_an_early_acknowledgement_defeats_a_limit(
     assert ("(concurrency) does not apply" in caplog.text) == (ack_type == "when_received")
 
 
-def test_retry_has_no_time_to_live(node_url, raftd):
+def test_tube_with_max_attempts_does_not_discard_a_retry(node_url, raftd):
     broker = RaftdBroker(node_url, tube="taskiq-retried").with_middlewares(SimpleRetryMiddleware())
-    raftd.set_policy("taskiq-retried", {"ttl_s": 600})
+    raftd.set_policy("taskiq-retried", {"ttl_s": 600, "max_attempts": 3})
 
     @broker.task(retry_on_error=True)
     async def fail():

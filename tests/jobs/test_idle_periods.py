@@ -107,16 +107,17 @@ def test_second_restore_does_not_extend_the_period_of_a_parent():
     check_expires_after_one_period(queue)
 
 
+@pytest.mark.parametrize("max_attempts", [0, 2])
 @pytest.mark.parametrize("running_ms", [0, PERIOD_MS])
-def test_running_job_outlives_its_time_to_live_in_a_restore(running_ms):
-    queue = Policies(mail=Policy(ttl_ms=PERIOD_MS))
+def test_running_job_expires_like_a_failed_job_in_a_restore(running_ms, max_attempts):
+    queue = Policies(mail=Policy(max_attempts, ttl_ms=PERIOD_MS))
     running, _ = queue.put(), queue.put()
     queue.take()
     queue.later(running_ms)
     queue.machine.close_all_sessions()
     queue.restarted()
     queue.later(DAY_MS)
-    assert [job.id for job in queue.machine.jobs.values()] == [running]
+    assert [job.id for job in queue.machine.jobs.values()] == ([running] if max_attempts else [])
 
 
 def test_restored_parent_can_be_closed():

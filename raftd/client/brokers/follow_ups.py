@@ -90,7 +90,7 @@ def mark_broker_puts() -> Iterator[None]:
 
 @contextmanager
 def mark_retry(is_retry: bool) -> Iterator[None]:
-    """Set whether the puts in the block retry a failed task, which has no time to live."""
+    """Set whether the puts in the block retry a failed task."""
     if is_retry:
         rule_out_postponing()
     previous = put_calls.is_retry.set(is_retry)

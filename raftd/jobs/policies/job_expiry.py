@@ -8,13 +8,24 @@ from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.policies import overflow_and_dead_letters, records, removal
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
+from raftd.schema.levels import RETRY_EXPIRY_LEVEL
 from raftd.schema.policy import NO_POLICY
+
+
+def is_overdue(queue: Queue, job: Job) -> bool:
+    """Return whether the timer for the time to live of `job` is due, and must fire first.
+
+    After an outage, an earlier timer would otherwise hand the job to a waiting worker.
+    """
+    record = queue.policy_record(job)
+    is_due = 0 < record.expires_ms <= queue.now_ms and not record.has_expired
+    return is_due and queue.level >= RETRY_EXPIRY_LEVEL
 
 
 def ttl_expired(queue: Queue, job: Job) -> None:
     """Expire `job` if it is ready or delayed.
 
-    A reserved job expires only if it is released. A buried job stays buried.
+    A reserved job expires only when it is requeued. A buried job stays buried.
     """
     record = queue.policies.policy_records[job.id]
     queue.timers.remove((record.expires_ms, Kind.EXPIRE, job.id))

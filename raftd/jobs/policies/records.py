@@ -18,6 +18,7 @@ from raftd.schema.levels import (
     DEPARTURES_LEVEL,
     KEPT_DATA_LEVEL,
     LARGE_RESULTS_LEVEL,
+    RETRY_EXPIRY_LEVEL,
 )
 from raftd.schema.policy import NO_POLICY, DeadReason
 
@@ -51,6 +52,46 @@ def start_ttl(queue: Queue, job: Job, expires_ms: int = 0) -> None:
         record = queue.edit_policy_record(job)
         record.expires_ms = expires_ms or queue.now_ms + ttl_ms
         queue.timers.add((record.expires_ms, Kind.EXPIRE, job.id))
+        if queue.level >= RETRY_EXPIRY_LEVEL and (own_ms := queue.policies.ttls.get(job.id)):
+            own_expires_ms = expires_ms or queue.now_ms + own_ms
+            if own_expires_ms != _find_own_expiry_ms(queue, job):
+                queue.policies.own_expiries[job.id] = own_expires_ms
+
+
+def start_ttl_of_retry(queue: Queue, job: Job) -> None:
+    """Start the time to live of a new job with which a framework retries a failed task."""
+    if queue.level < RETRY_EXPIRY_LEVEL:
+        return
+    if not _exempts_retries(job.tube):
+        start_ttl(queue, job)
+    elif expires_ms := _find_own_expiry_ms(queue, job):
+        start_ttl(queue, job, expires_ms)
+
+
+def exempt_from_tube_ttl(queue: Queue, job: Job) -> None:
+    """Leave a job that has failed only its own time to live, if its tube exempts retries (I27)."""
+    expires_ms = queue.policy_record(job).expires_ms
+    if not expires_ms or not _exempts_retries(job.tube):
+        return
+    own_expires_ms = _find_own_expiry_ms(queue, job)
+    if not own_expires_ms:
+        cancel_expiry(queue, job)
+    elif own_expires_ms > max(expires_ms, queue.now_ms):
+        cancel_expiry(queue, job)
+        start_ttl(queue, job, own_expires_ms)
+
+
+def _exempts_retries(tube: Tube) -> bool:
+    """Return whether the tube's time to live would discard a job that has attempts left."""
+    policy = tube.policy or NO_POLICY
+    return policy.max_attempts > 0 and policy.on_expire == "discard"
+
+
+def _find_own_expiry_ms(queue: Queue, job: Job) -> int:
+    """Return the time at which the job's own time to live elapses, or 0 if it has none."""
+    if own_ms := queue.policies.ttls.get(job.id):
+        return queue.policies.own_expiries.get(job.id) or job.created_ms + own_ms
+    return 0
 
 
 def find_ttl_left_ms(queue: Queue, job: Job) -> int | None:
@@ -122,6 +163,7 @@ def job_died(queue: Queue, job: Job, reason: DeadReason) -> None:
     """Record that `job` is dead."""
     queue.policies.died += 1
     queue.policies.ttls.discard(job.id)  # it must not expire again as a dead letter
+    queue.policies.own_expiries.discard(job.id)
     cancel_expiry(queue, job)
     record = queue.edit_policy_record(job)
     unique_keys.free_unique_key(queue, job, keep_key=True)

@@ -13,7 +13,7 @@ from raftd.jobs.policies import job_expiry, overflow_and_dead_letters, records, 
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.workflows import parents_and_replacements
-from raftd.schema.levels import DEPARTURES_LEVEL
+from raftd.schema.levels import DEPARTURES_LEVEL, RETRY_EXPIRY_LEVEL
 from raftd.schema.policy import THOUSANDTHS, DeadReason, Policy
 
 #: Maximum retry jitter, in thousandths of the delay. It spreads out the retries of jobs that failed
@@ -69,10 +69,10 @@ def job_failed(
 
     `delay_ms` is the delay that the worker requested; 0 selects the policy's backoff. `event` and
     `session` are passed to the job listener.
-
-    The job's time to live ends, so that only the limit on its attempts can end its retries (I27).
     """
-    if queue.level >= DEPARTURES_LEVEL:
+    if queue.level >= RETRY_EXPIRY_LEVEL:
+        records.exempt_from_tube_ttl(queue, job)
+    elif queue.level >= DEPARTURES_LEVEL:
         records.cancel_expiry(queue, job)
     policy = job.tube.policy
     if policy is not None:
@@ -109,6 +109,8 @@ def requeue(
     """
     if removal.remove_if_cancelled(queue, job, event, session):
         return
+    if job_expiry.is_overdue(queue, job):
+        job_expiry.ttl_expired(queue, job)
     if queue.policy_record(job).has_expired and records.find_ttl_ms(queue, job):
         removal.report_event(queue, job, event, session)
         job_expiry.expire(queue, job)

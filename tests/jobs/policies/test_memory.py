@@ -94,6 +94,11 @@ def finish_children(queue):
         queue.request(o.Delete([(id, 0) for id, _ in queue.take(count=100)], b"r" * 100))
 
 
+def kick_with_time_to_live(queue):
+    put(queue, delay_ms=1_000, ttl_ms=5_000)
+    queue.request(o.KickJobs(list(IDS)), later=1)
+
+
 def store_values(queue):
     job = o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, bytes(160))
     for id in range(4 * COUNT):
@@ -131,6 +136,7 @@ FILLS = {
     "copies": lambda queue: put(queue, 400, count=COUNT // 4, copy_to=("a", "b", "c")),
     "delayed jobs": lambda queue: put(queue, delay_ms=5_000),
     "jobs with a time to live": lambda queue: put(queue, ttl_ms=5_000),
+    "kicked jobs with a time to live": kick_with_time_to_live,
     "headers": lambda queue: put(queue, headers=(("tenant", "17"), ("traceparent", "0" * 55))),
     "many headers": lambda queue: put(queue, count=40, headers=MANY_HEADERS),
     "time limits": lambda queue: put(queue, time_limit_ms=5_000),
@@ -215,6 +221,8 @@ def measure_loaded(machine):
 @pytest.fixture(scope="module")
 def fixed_bytes():
     """The memory of an empty state that the estimate leaves to the process."""
+    for _ in range(30):  # Python reserves more space in the first instances of a class
+        Policies()
     loaded, size_bytes = measure_loaded(Policies().machine)
     assert size_bytes < 27_000
     return size_bytes - estimate_bytes(loaded)

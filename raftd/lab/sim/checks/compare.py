@@ -213,6 +213,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             for session in machine.closing
         ],
         "times to live": dict(machine.policies.ttls),
+        "own expiries": dict(machine.policies.own_expiries),
         "errors": dict(machine.clients.errors),
         "prefetched": machine.clients.prefetched,
         "detaching": list(machine.clients.detaching),
@@ -390,6 +391,7 @@ def describe_model(model: Model) -> list[Description]:
             for session in model.closing
         ],
         "times to live": {id: job["ttl"] for id, job in model.jobs.items() if job["ttl"]},
+        "own expiries": {id: end for id, job in model.jobs.items() if (end := job["own expiry"])},
         "errors": model.errors,
         "prefetched": model.prefetched & {job["token"] for job in model.in_state("reserved")},
         "detaching": model.detaching,

@@ -236,7 +236,7 @@ def _measure(model: Model) -> int:
         other += 400 * job["has record"] + 80 * job["cancelled"]
         other += 510 * (job["state"] == "reserved" and job["has attempt"])
         other += 120 * (job["state"] == "reserved" and job["lacks room"])
-        other += 110 * bool(job["former parent"])
+        other += 110 * bool(job["former parent"]) + 110 * bool(job["own expiry"])
         other += count_failure_bytes(job) if is_old else 0
     tubes = len(model.tubes())
     groups = [name for table in model.groups.values() for name in table["by name"]]

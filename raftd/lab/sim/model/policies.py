@@ -46,9 +46,9 @@ _FIELDS = (
 #: Policies that the simulated clients set, as arguments of `Policy`.
 EXAMPLES: tuple[dict[str, Any], ...] = (
     {"max_attempts": 1, "dead_letter": "dead"},
-    {"max_attempts": 2, "backoff_ms": (200, 1_000)},
+    {"max_attempts": 2, "backoff_ms": (200, 1_000), "ttl_ms": 1_200},
     {"ttl_ms": 2_000},
-    {"ttl_ms": 1_000, "on_expire": "dead_letter", "dead_letter": "dead"},
+    {"ttl_ms": 1_000, "on_expire": "dead_letter", "dead_letter": "dead", "max_attempts": 3},
     {"max_jobs": 3},
     {"max_jobs": 5, "overflow": "drop_oldest"},
     {"max_bytes": 200, "overflow": "dead_letter_oldest", "dead_letter": "dead"},
@@ -77,6 +77,7 @@ _MAX_TUBES = 8
 _MAX_SCANNED = 4_000
 _MAX_REPLAYED = 200
 _UNIQUE_LEVEL = 7
+_RETRY_EXPIRY_LEVEL = 11
 _NEW_POLICY_RECORD = {
     "ignored_attempts": 0,
     "expires": 0,
@@ -278,9 +279,40 @@ def _find_ttl(model: Model, job: Job) -> int:
     return min(filter(None, (job["ttl"], policy_field(model, job, "ttl"))), default=0)
 
 
-def start_ttl(model: Model, job: Job) -> None:
+def start_ttl(model: Model, job: Job, expires_ms: int = 0) -> None:
     if ttl := _find_ttl(model, job):
-        job |= {"expires": model.now_ms + ttl, "has record": True}
+        job |= {"expires": expires_ms or model.now_ms + ttl, "has record": True}
+    if job["ttl"] and model.level >= _RETRY_EXPIRY_LEVEL:
+        own_ms = expires_ms or model.now_ms + job["ttl"]
+        if job["own expiry"] or own_ms != job["created"] + job["ttl"]:
+            job["own expiry"] = own_ms
+
+
+def _is_exempt_as_retry(model: Model, job: Job) -> bool:
+    is_limited = bool(policy_field(model, job, "max_attempts"))
+    return is_limited and policy_field(model, job, "on_expire") == "discard"
+
+
+def start_ttl_of_retry(model: Model, job: Job) -> None:
+    if model.level >= _RETRY_EXPIRY_LEVEL:
+        if _is_exempt_as_retry(model, job):
+            job["expires"] = job["ttl"] and model.now_ms + job["ttl"]
+        else:
+            start_ttl(model, job)
+
+
+def _update_ttl_after_failure(model: Model, job: Job) -> None:
+    if tracking.DEPARTURES_LEVEL <= model.level < _RETRY_EXPIRY_LEVEL:
+        job |= {"expires": 0, "expired": False}
+    elif model.level >= _RETRY_EXPIRY_LEVEL and job["expires"] and _is_exempt_as_retry(model, job):
+        own_ms = job["ttl"] and (job["own expiry"] or job["created"] + job["ttl"])
+        if not own_ms or own_ms > max(job["expires"], model.now_ms):
+            job |= {"expires": own_ms, "expired": False}
+
+
+def is_overdue(model: Model, job: Job) -> bool:
+    is_due = 0 < job["expires"] <= model.now_ms and not job["expired"]
+    return bool(is_due and model.level >= _RETRY_EXPIRY_LEVEL)
 
 
 def find_ttl_left(model: Model, job: Job) -> int | None:
@@ -389,8 +421,7 @@ def delay(policy: dict[str, Any], job: int, attempts: int) -> int:
 
 def job_failed(model: Model, job: Job, delay_ms: int) -> None:
     job["state"] = "dequeued"
-    if model.level >= tracking.DEPARTURES_LEVEL:
-        job |= {"expires": 0, "expired": False}
+    _update_ttl_after_failure(model, job)
     policy = model.policies.get(job["tube"])
     if policy is None:
         requeue(model, job, delay_ms)
@@ -412,6 +443,8 @@ def requeue(model: Model, job: Job, delay_ms: int) -> None:
     job["state"] = "dequeued"
     if tracking.remove_if_cancelled(model, job):
         return
+    if is_overdue(model, job):
+        timed_out(model, job)
     if job["expired"] and _find_ttl(model, job):
         _expire(model, job)
     elif dependencies.is_superseded(model, job):
@@ -448,7 +481,7 @@ def dead_letter(model: Model, job: Job, reason: str) -> None:
     tube = job["tube"]
     model.ended["died"] += 1
     model.job_stopped(job)
-    job |= {"expires": 0, "expired": False, "ttl": 0}
+    job |= {"expires": 0, "expired": False, "ttl": 0, "own expiry": 0}
     job["has record"] = True
     job |= {"dead_reason": reason, "died": model.now_ms, "attempts": attempts(job), "origin": tube}
     if model.level < _UNIQUE_LEVEL:

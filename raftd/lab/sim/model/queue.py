@@ -530,7 +530,9 @@ class Model:
         )
 
     def _fire_timer(self, due: int, kind: int, subject: Any) -> None:
-        if kind == _DELAY_END:
+        if kind == _DELAY_END and policies.is_overdue(self, self.jobs[subject]):
+            policies.timed_out(self, self.jobs[subject])
+        elif kind == _DELAY_END:
             self._make_ready(self.jobs[subject])
         elif kind == _PAUSE_END:
             del self.pauses[subject]
@@ -836,8 +838,8 @@ class Model:
             groups.enter_line(self, job)
             self.bury(job)
             return
-        if not is_waiting and not put.is_retry:
-            self.start_ttl(job)
+        if not is_waiting:
+            (policies.start_ttl_of_retry if put.is_retry else policies.start_ttl)(self, job)
         self.enqueue(job, delay_ms + is_waiting * dependencies.WAITING_MS)
 
     def start_ttl(self, job: dict[str, Any]) -> None:
@@ -888,6 +890,7 @@ class Model:
             "created": self.now_ms,
             "delay": 0,
             "ttl": put.ttl_ms,
+            "own expiry": 0,
             "has record": put.ttl_ms > 0,
             "group": put.group,
             "notices": put.notices,
@@ -968,9 +971,7 @@ class Model:
         job = self.new_job(id, put, pri, ttr_ms, body)
         dependencies.job_restored(self, job, parent)
         self.finished.pop(id, None)
-        policies.start_ttl(self, job)
-        if job["expires"] and expires_ms:
-            job["expires"] = expires_ms
+        policies.start_ttl(self, job, expires_ms)
         self._make_ready(job)
         return [INSERTED, id]
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs import placement
 from raftd.jobs.handlers import operation_table, replay, schedules
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.tube import Tube
@@ -123,18 +122,40 @@ def _time_to_live_restarted_by_a_release(original: Any) -> Any:
     return requeue
 
 
-@mutant("time to live discards a job that has failed", retries, "DEPARTURES_LEVEL")
-def _time_to_live_discards_a_job_that_has_failed(original: Any) -> Any:
+#: Jobs that fail in a tube with a time to live and a limit on attempts.
+_RETRIES = Focus(dict.fromkeys(SESSION_WORK, 200), policy="ttl_ms")
+
+
+@mutant("failure ends every time to live", retries, "RETRY_EXPIRY_LEVEL", focus=_RETRIES)
+def _failure_ends_every_time_to_live(original: Any) -> Any:
     return FEATURE_LEVEL + 1
 
 
-@mutant("time to live applies to a framework's retry", placement, "place")
-def _time_to_live_applies_to_a_retry(original: Any) -> Any:
-    def place(machine: Any, job: Any, event: Any, session: Any, put: Any, *rest: Any) -> None:
-        put = put and msgspec.structs.replace(put, is_retry=False)
-        original(machine, job, event, session, put, *rest)
+@mutant(
+    "time to live discards a job that has failed", records, "exempt_from_tube_ttl", focus=_RETRIES
+)
+def _time_to_live_discards_a_job_that_has_failed(original: Any) -> Any:
+    return lambda machine, job: None
 
-    return place
+
+@mutant("time to live discards a framework's retry", records, "start_ttl_of_retry", focus=_RETRIES)
+def _time_to_live_discards_a_retry(original: Any) -> Any:
+    return records.start_ttl
+
+
+@mutant("retry by a framework never expires", records, "start_ttl_of_retry", focus=_RETRIES)
+def _retry_by_a_framework_never_expires(original: Any) -> Any:
+    return lambda machine, job: None
+
+
+@mutant(
+    "earlier timer starts an expired job",
+    job_expiry,
+    "is_overdue",
+    focus=_RETRIES._replace(events=_RETRIES.events | {"power loss everywhere": 6}),
+)
+def _earlier_timer_starts_an_expired_job(original: Any) -> Any:
+    return lambda machine, job: False
 
 
 @mutant("delivery omits the time to live", records, "find_ttl_left_ms")
