@@ -12,7 +12,8 @@ the same decisions:
 Read `sizes.py`, `allowances.py` and `memory_estimate.py`, then `request_costs.py` and
 `admission.py`. `kept_data.py` records the owner and age of kept data, `budgets.py` limits it, and
 `kept_data_eviction.py` ends each entry, with the steps in `kept_data_removal.py`.
-`framework_results.py` stores the results of the frameworks, and `memory_and_disk_limits.py` tracks
-low memory and disk space. `old_levels.py` has the rules below feature level 10, and
-`upgrade_sweep.py` converts their state. `largest_holders.py` serves `raftd status`.
+`abandoned_sets.py` finds the sets that must not stop producers. `framework_results.py` stores the
+results of the frameworks, and `memory_and_disk_limits.py` tracks low memory and disk space.
+`old_levels.py` has the rules below feature level 10, and `upgrade_sweep.py` converts their state.
+`largest_holders.py` serves `raftd status`.
 """

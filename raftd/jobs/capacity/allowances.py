@@ -23,7 +23,7 @@ MIN_SHARE = 1
 #: The allowance up to which jobs, keys and sets grow together. It includes the allowance for
 #: started work and two of the smallest budgets.
 SET_ALLOWANCE_SHARE = WORK_SHARE + 2 * MIN_SHARE
-#: The part of the sets that counts toward the limit. Abandoned sets thus cannot stop all producers.
+#: The part of the sets that counts toward the limit. A large set thus cannot stop all producers.
 COUNTED_SETS_SHARE = 12
 
 #: The divisor of the limit that gives the space for the outcomes of removed jobs.
@@ -77,7 +77,8 @@ class Space(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     has visited (`upgrade_sweep.py`).
 
     `disk_limit_bytes` and `disk_minimum_bytes` are from the last `DiskLimit`, or 0.
-    `set_base_bytes` is the size of the sets when disk space became low.
+    `set_base_bytes` is the size of the sets when disk space became low. Sets whose newest member is
+    older than `idle_before_ms` have been found idle (`abandoned_sets.py`).
     """
 
     since = 9
@@ -92,6 +93,7 @@ class Space(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     disk_limit_bytes: Annotated[int, Since(10)] = 0
     disk_minimum_bytes: Annotated[int, Since(10)] = 0
     set_base_bytes: Annotated[int, Since(10)] = 0
+    idle_before_ms: Annotated[int, Since(11)] = 0
 
     @property
     def max_stored_bytes(self) -> int:

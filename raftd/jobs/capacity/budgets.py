@@ -4,8 +4,8 @@ Jobs come first. Each pool then receives the space that the earlier pools leave 
 smallest and a largest share. The smallest shares lie beyond the limit, so that work can finish.
 
 Sets have an allowance too, because dropping one fails its parent or chord. They therefore count
-toward the limit for producers, which are rejected before any set is dropped. On disk, they give way
-to jobs only while space is low, because no producer is rejected before that.
+toward the limit for producers, which are rejected before any set in use is dropped. On disk, they
+give way to jobs only while space is low, because no producer is rejected before that.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 
 from raftd.jobs.capacity import (
+    abandoned_sets,
     budgets,
     kept_data_removal,
     memory_and_disk_limits,
@@ -62,11 +63,13 @@ def find_next_due_ms(queue: Queue) -> int | None:
     result, value = finished.expiring.min(), queue.values.expiring.min()
     expiries_ms = queue.keys.next_expiry_ms, result and result[0]
     times_ms = [time_ms + -time_ms % _EXPIRY_STEP_MS for time_ms in expiries_ms if time_ms]
+    if idle_ms := abandoned_sets.find_next_idle_ms(queue):
+        times_ms.append(idle_ms)
     return min([*times_ms, value[0]] if value else times_ms, default=None)
 
 
 def _remove_next_outdated(queue: Queue) -> bool:
-    """Remove, release or convert one item that is due. Return whether there was one."""
+    """Remove, release, convert or abandon one item that is due. Return whether there was one."""
     if kept_data_removal.expire_next_value(queue):
         return True
     finished = queue.policies.finished
@@ -76,7 +79,11 @@ def _remove_next_outdated(queue: Queue) -> bool:
         finished.release_next()
     else:
         step_ms = queue.now_ms - queue.now_ms % _EXPIRY_STEP_MS
-        return queue.keys.remove_expired(step_ms) or finished.remove_expired(step_ms)
+        return (
+            queue.keys.remove_expired(step_ms)
+            or finished.remove_expired(step_ms)
+            or abandoned_sets.abandon_next_idle(queue)
+        )
     return True
 
 
@@ -89,10 +96,17 @@ def _evict(queue: Queue) -> Iterator[bool]:
         memory_estimate.measure(queue)  # a tube may have lost its last value
         if (excess := budgets.find_excess(queue)) is None:
             return
+        are_sets = excess.pool is queue.kept.sets
+        lacks_memory = are_sets and excess.resource == "memory"
+        if lacks_memory and (displaced := abandoned_sets.find_displaced(queue)) is not None:
+            kept_data_removal.drop_set(queue, displaced, excess.resource)
+            yield True
+            continue
         for owner in _choose_owners(excess):
             holding = excess.pool.holdings[owner]
-            if excess.pool is queue.kept.sets:
-                kept_data_removal.drop_set(queue, holding, excess.resource)
+            if are_sets:
+                chosen = kept_data_removal.choose_set(queue, holding, excess.resource)
+                kept_data_removal.drop_set(queue, chosen, excess.resource)
             elif excess.pool is queue.kept.errors:
                 kept_data_removal.evict_error(queue, holding)
             elif not kept_data_removal.evict_oldest(queue, holding.items, renewals > 0):

@@ -8,12 +8,14 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from raftd.jobs.capacity import framework_results
+from raftd.jobs.capacity.abandoned_sets import IDLE_MS
 from raftd.jobs.capacity.budgets import Resource, weigh
 from raftd.jobs.capacity.kept_data import Holding
-from raftd.jobs.containers.result_sets import BY_AGE, ResultSet, SetKey
+from raftd.jobs.containers.result_sets import ABANDONED, BY_AGE, ResultSet, SetKey
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.model.job import Value
 from raftd.jobs.state import Queue
+from raftd.schema.levels import ABANDONED_SETS_LEVEL
 from raftd.schema.tube_purposes import find_tube_of_key
 
 #: Number of kept items that an entry removes, unless it has added more. The leader appends further
@@ -22,8 +24,6 @@ MAX_REMOVALS = 500
 #: Number of idempotency keys that an entry renews instead of evicting them.
 MAX_RENEWALS = 500
 
-#: A set is considered abandoned when its newest member has this age.
-_ABANDONED_MS = 3_600_000
 #: A set with more than this fraction of its owner's sets is dropped even before abandoned sets.
 _LARGE_SET_DIVISOR = 8
 
@@ -88,7 +88,7 @@ def evict_error(queue: Queue, holding: Holding) -> None:
     queue.count_errors(id, queue.kept_errors[id].owner)
 
 
-def _choose_set(queue: Queue, holding: Holding, resource: Resource) -> ResultSet:
+def choose_set(queue: Queue, holding: Holding, resource: Resource) -> ResultSet:
     """Return the largest set, or an abandoned set if none is large.
 
     Otherwise many small, abandoned sets would fail each new chord or parent until they expire.
@@ -97,14 +97,16 @@ def _choose_set(queue: Queue, holding: Holding, resource: Resource) -> ResultSet
     largest = queue.sets.by_key[key]
     if _LARGE_SET_DIVISOR * weigh(largest, resource) > weigh(holding, resource):
         return largest
+    if queue.level >= ABANDONED_SETS_LEVEL:
+        item = holding.items[ABANDONED].max()
+        return queue.sets.by_key[item[-1]] if item else largest
     id, key = holding.items[BY_AGE].at(0)
     time_ms = queue.jobs[id].created_ms if key[0] else queue.policies.finished.jobs[id].finished_ms
-    return queue.sets.by_key[key] if queue.now_ms - time_ms >= _ABANDONED_MS else largest
+    return queue.sets.by_key[key] if queue.now_ms - time_ms >= IDLE_MS else largest
 
 
-def drop_set(queue: Queue, holding: Holding, resource: Resource) -> None:
+def drop_set(queue: Queue, dropped: ResultSet, resource: Resource) -> None:
     """Drop a set, and record that where its parent or chord will find it."""
-    dropped = _choose_set(queue, holding, resource)
     queue.observer.set_dropped(dropped, resource)
     queue.sets.drop(dropped)
     queue.kept.evicted["set"] += 1

@@ -52,7 +52,7 @@ def restart_allowances(queue: Queue) -> None:
 def forget_limits(queue: Queue) -> None:
     """Remove the limits and restrictions, when the state is prepared for another cluster."""
     queue.is_disk_space_low, queue.low_memory = False, LowMemory(False)
-    queue.space = Space(swept_id=queue.space.swept_id)
+    queue.space = Space(swept_id=queue.space.swept_id, idle_before_ms=queue.space.idle_before_ms)
 
 
 def size_outcomes(queue: Queue) -> None:

@@ -9,7 +9,7 @@ count toward the limit.
 
 from __future__ import annotations
 
-from raftd.jobs.capacity import sizes
+from raftd.jobs.capacity import abandoned_sets, sizes
 from raftd.jobs.capacity.allowances import COUNTED_SETS_SHARE, Usage, share_of
 from raftd.jobs.state import Queue
 from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL, TURNS_LEVEL
@@ -78,7 +78,8 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     usage.queue_bytes = usage.job_bytes = stored_bytes + other_bytes
     if kept.sets.size_bytes and queue.level >= BUDGETS_LEVEL:
         max_bytes = share_of(queue.space.limit_bytes, COUNTED_SETS_SHARE)
-        usage.queue_bytes += min(kept.sets.size_bytes + kept.sets.tube_bytes, max_bytes)
+        set_bytes = kept.sets.size_bytes + kept.sets.tube_bytes
+        usage.queue_bytes += min(set_bytes - abandoned_sets.count_exempt_bytes(queue), max_bytes)
     elif kept.sets.size_bytes:
         usage.queue_bytes += policies.finished.pinned_bytes
         stored_bytes += policies.finished.pinned_bytes

@@ -23,6 +23,8 @@ SetKey = tuple[str, Any]
 BY_MEMORY, BY_DISK = "memory", "disk"
 #: The index whose items are (id of the newest member, key).
 BY_AGE = "age"
+#: The index of the abandoned sets, whose items are those of `ResultSets.abandoned`.
+ABANDONED = "abandoned"
 
 
 class ResultSet(Struct, gc=False, eq=False):
@@ -35,6 +37,11 @@ class ResultSet(Struct, gc=False, eq=False):
     large_bytes: int = 0
     newest_id: int = 0
     is_dropped: bool = False
+    #: For a parent, the time of the newest result, or None if it must be looked up.
+    finished_ms: int | None = None
+    #: The item in `ResultSets.active` or `ResultSets.abandoned`, or None.
+    item: Any = None
+    is_abandoned: bool = False
 
 
 class ResultSets:
@@ -48,6 +55,14 @@ class ResultSets:
         #: The number of members by set and tube, except in the set's store. A set pays for these
         #: tubes, and its owner for the store.
         self.tubes: dict[tuple[SetKey, str], int] = {}
+        #: The sets that `capacity/abandoned_sets.py` has yet to classify as active or abandoned.
+        self.changed: set[SetKey] = set()
+        #: (time of the newest member, key)
+        self.active: SortedPages[tuple[int, SetKey]] = SortedPages()
+        #: (whether the parent is dead or buried, size, key). The last set is dropped first.
+        self.abandoned: SortedPages[tuple[bool, int, SetKey]] = SortedPages()
+        #: The memory of the abandoned sets with such a parent, and of the other abandoned sets.
+        self.stopped_bytes = self.idle_bytes = 0
 
     def get_or_create(self, key: SetKey, owner: str) -> ResultSet:
         """Return a set, which is created for `owner` if necessary. The caller must add a member."""
@@ -89,6 +104,40 @@ class ResultSets:
         self._resize(dropped, size_bytes, large_bytes)
         self.dropped.add(dropped.key)
 
+    def parent_changed(self, id: int) -> None:
+        """Have the set of a job classified again, if it has one."""
+        if (found := self.by_key.get(("", id))) is not None and not found.is_dropped:
+            self.changed.add(found.key)
+
+    def mark_active(self, active: ResultSet, time_ms: int) -> None:
+        self._unmark(active)
+        active.item = time_ms, active.key
+        self.active.add(active.item)
+
+    def mark_abandoned(self, abandoned: ResultSet, is_stopped: bool) -> None:
+        self._unmark(abandoned)
+        item = is_stopped, abandoned.size_bytes, abandoned.key
+        abandoned.item, abandoned.is_abandoned = item, True
+        self.abandoned.add(item)
+        self._kept.add(self._kept.sets, abandoned.owner, ABANDONED, item, 0)
+        self._count_abandoned(is_stopped, abandoned.size_bytes)
+
+    def _unmark(self, marked: ResultSet) -> None:
+        item = marked.item
+        if marked.is_abandoned:
+            self.abandoned.remove(item)
+            self._kept.remove(self._kept.sets, marked.owner, ABANDONED, item, 0)
+            self._count_abandoned(item[0], -item[1])
+        elif item is not None:
+            self.active.remove(item)
+        marked.item, marked.is_abandoned = None, False
+
+    def _count_abandoned(self, is_stopped: bool, size_bytes: int) -> None:
+        if is_stopped:
+            self.stopped_bytes += size_bytes
+        else:
+            self.idle_bytes += size_bytes
+
     def _resize(self, changed: ResultSet, size_bytes: int, large_bytes: int) -> None:
         kept, owner, key = self._kept, changed.owner, changed.key
         size, large = changed.size_bytes, changed.large_bytes
@@ -98,6 +147,8 @@ class ResultSets:
             kept.large_bytes += large_bytes
             return
         if size:
+            self._unmark(changed)
+            self.changed.discard(key)
             if key[0]:
                 kept.count_tube(kept.sets, owner, key[0], -1)
             kept.remove(kept.sets, owner, BY_AGE, (changed.newest_id, key), 0)
@@ -105,8 +156,10 @@ class ResultSets:
             kept.remove(kept.sets, owner, BY_MEMORY, (size, key), size, large)
         size, large = changed.size_bytes, changed.large_bytes
         if size:
-            kept.add(kept.sets, owner, BY_MEMORY, (size, key), size, large)
-            kept.add(kept.sets, owner, BY_DISK, (size + large, key), 0)
+            self.changed.add(key)
+            item = size, key  # shared where possible, so that a set fits in `sizes.RESULT_SET`
+            kept.add(kept.sets, owner, BY_MEMORY, item, size, large)
+            kept.add(kept.sets, owner, BY_DISK, (size + large, key) if large else item, 0)
             changed.newest_id = changed.ids.max() or 0
             kept.add(kept.sets, owner, BY_AGE, (changed.newest_id, key), 0)
             if key[0]:

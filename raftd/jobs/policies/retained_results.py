@@ -75,7 +75,9 @@ class FinishedJobs:
         self.bytes += len(job.result)
         if job.parent:
             size_bytes = sizes.PINNED_RESULT + len(job.result)
-            self._sets.add(self._sets.get_or_create(("", job.parent), set_owner), id, size_bytes)
+            pinned = self._sets.get_or_create(("", job.parent), set_owner)
+            self._sets.add(pinned, id, size_bytes)
+            pinned.finished_ms = job.finished_ms
             self.pinned_bytes += size_bytes
         else:
             self.expiring.add((job.until_ms, id))
@@ -91,7 +93,9 @@ class FinishedJobs:
         self.bytes -= len(job.result)
         if job.parent:
             size_bytes = sizes.PINNED_RESULT + len(job.result)
-            self._sets.remove(self._sets.by_key["", job.parent], id, size_bytes)
+            pinned = self._sets.by_key["", job.parent]
+            self._sets.remove(pinned, id, size_bytes)
+            pinned.finished_ms = None
             self.pinned_bytes -= size_bytes
         else:
             self.expiring.remove((job.until_ms, id))

@@ -94,6 +94,17 @@ def finish_children(queue):
         queue.request(o.Delete([(id, 0) for id, _ in queue.take(count=100)], b"r" * 100))
 
 
+def stop_parents(queue):
+    queue.set(children=Policy(retain_ms=60_000))
+    perform_all(queue, lambda _: o.Put("mail", [JOB], open_ms=60_000))
+    queue.do(*(c.Perform(1, o.Put("children", [JOB], parent=id)) for id in IDS))
+    queue.request(o.CloseParents(list(IDS)))
+    for tube, operation in ("children", o.Delete), ("mail", o.DeadLetter):
+        for _ in range(COUNT // 100):
+            queue.request(operation([(id, 0) for id, _ in queue.take(tube, count=100)]))
+    assert len(queue.machine.sets.by_key) == queue.machine.policies.dead == COUNT
+
+
 def kick_with_time_to_live(queue):
     put(queue, delay_ms=1_000, ttl_ms=5_000)
     queue.request(o.KickJobs(list(IDS)), later=1)
@@ -166,6 +177,7 @@ FILLS = {
     "members of chords": lambda queue: perform_all(
         queue, lambda name: value("member", tube=f"results;celery;chord-unlock-{name}")
     ),
+    "results of dead parents": stop_parents,
     "unique keys": lambda queue: perform_all(
         queue, lambda name: o.Put("mail", [JOB], unique=o.Unique(name * 9))
     ),

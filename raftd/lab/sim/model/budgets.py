@@ -12,6 +12,8 @@ from raftd.lab.sim.model import sizes
 from raftd.lab.sim.model.sizes import Job, Model
 
 LEVEL = 10
+_ABANDONED_LEVEL = 11
+_IDLE_MS = 3_600_000
 KEY_WINDOW_MS = 3_600_000
 _POOLS = ("keys", "sets", "errors", "results")
 #: The positions in `model.evicted`.
@@ -103,6 +105,66 @@ def list_sets(model: Model) -> list[KeptItem]:
     return items
 
 
+def _is_stopped(model: Model, item: KeptItem) -> bool:
+    """Return whether a set belongs to a parent that is dead or buried."""
+    store, name = item.name
+    if store:
+        return False
+    job = model.jobs.get(name)
+    return job is None or job["state"] == "buried" or job["dead_reason"] != ""
+
+
+def _find_newest_ms(model: Model, item: KeptItem) -> int:
+    store, name = item.name
+    if store:
+        return int(item.order[1])
+    return int(max(row[2] for row in model.finished.values() if row[6] == name))
+
+
+def update_idle_sets(model: Model) -> None:
+    for item in list_sets(model) if model.level >= _ABANDONED_LEVEL else ():
+        time_ms = _find_newest_ms(model, item)
+        if model.now_ms - time_ms >= _IDLE_MS and not _is_stopped(model, item):
+            model.space["idle before"] = max(model.space["idle before"], time_ms + 1)
+
+
+def _list_abandoned(model: Model, sets: list[KeptItem]) -> list[KeptItem]:
+    """Return the abandoned `sets`. The last is dropped first."""
+    found = [
+        item
+        for item in (sets if model.level >= _ABANDONED_LEVEL else ())
+        if _is_stopped(model, item) or _find_newest_ms(model, item) < model.space["idle before"]
+    ]
+    return sorted(found, key=lambda item: (_is_stopped(model, item), item.memory, item.name))
+
+
+def count_sets(model: Model) -> int:
+    """Return the memory of the sets that counts toward the limit."""
+    sets = list_sets(model)
+    counted = _sum(sets, "memory")
+    if abandoned := _list_abandoned(model, sets):
+        stores = len({(item.owner, item.tube) for item in sets if item.tube})
+        stopped = sum(item.memory for item in abandoned if _is_stopped(model, item))
+        idle = sum(item.memory for item in abandoned) - stopped
+        idle += 1_550 * max(0, stores - len(sets) + len(abandoned))
+        dead = sum(job["dead_reason"] != "" for job in model.jobs.values())
+        backlog = sum(job["state"] in ("ready", "reserved") for job in model.jobs.values())
+        backlog = max(0, backlog - max(0, dead - len(model.in_state("buried"))))
+        counted -= stopped + max(0, idle - 4_200 * backlog)
+    return int(min(counted, 3 * model.space["limit"] // 4))
+
+
+def drop_displaced(model: Model, job_bytes: int) -> bool:
+    """Drop an abandoned set if jobs have taken the space of such sets. Return whether they have."""
+    sets, limit = list_sets(model), model.space["limit"]
+    abandoned = _list_abandoned(model, sets)
+    is_full = job_bytes + min(_sum(sets, "memory"), 3 * limit // 4) > limit
+    if not is_full or sum(item.memory for item in abandoned) <= limit // 16:
+        return False
+    _drop(model, abandoned[-1], "memory")
+    return True
+
+
 def _list_errors(model: Model) -> list[KeptItem]:
     items = []
     for id, job in model.jobs.items():
@@ -179,9 +241,11 @@ def trim(model: Model, pools: tuple[str, ...], resource: str, budget: int) -> No
         if pools == ("sets",):
             chosen = max(own, key=lambda item: (item.weigh(resource), item.name))
             oldest = min(own, key=lambda item: item.order)
-            is_abandoned = model.now_ms - oldest.order[1] >= 3_600_000
-            if is_abandoned and 8 * chosen.weigh(resource) <= held[largest]:
-                chosen = oldest
+            abandoned = _list_abandoned(model, own)
+            if model.level < _ABANDONED_LEVEL and model.now_ms - oldest.order[1] >= _IDLE_MS:
+                abandoned = [oldest]
+            if abandoned and 8 * chosen.weigh(resource) <= held[largest]:
+                chosen = abandoned[-1]
             _drop(model, chosen, resource)
         else:
             _evict(model, min(own, key=lambda item: item.order))

@@ -256,8 +256,7 @@ def _measure(model: Model) -> int:
     other += count_error_bytes(model.errors) * is_old
     for user in model.users.values():
         other += 500 + 300 * (len(user["grants"]) + len(user["tokens"]))
-    set_bytes = 0 if is_old else budgets.weigh(budgets.list_sets(model), "sets", "memory")
-    counted = min(set_bytes, 3 * model.space["limit"] // 4)
+    counted = 0 if is_old else budgets.count_sets(model)
     model.usage = [stored + other + counted, stored, stored + disk]
     return int(stored + other)
 
@@ -287,9 +286,11 @@ def end_entry(model: Model) -> None:
     if model.is_sweep_due:
         _sweep(model)
     _remove_outdated(model)
+    budgets.update_idle_sets(model)
     job_bytes, limit = _measure(model), model.space["limit"]
     while model.level >= budgets.LEVEL and (excess := budgets.find_excess(model, job_bytes)):
-        budgets.trim(model, excess[:1], *excess[1:])
+        if excess[:2] != ("sets", "memory") or not budgets.drop_displaced(model, job_bytes):
+            budgets.trim(model, excess[:1], *excess[1:])
         job_bytes = _measure(model)
     _update_restrictions(model)
     if limit and model.level < budgets.LEVEL:

@@ -66,10 +66,12 @@ EXAMPLES: tuple[dict[str, Any], ...] = (
 GROUP_EXAMPLES: tuple[dict[str, Any], ...] = (
     {},
     {"group_concurrency": 1},
-    {"group_concurrency": 2, "max_attempts": 1},
+    {"group_concurrency": 2, "max_attempts": 1, "retain_ms": 3_000},
     {"is_ordered": True, "backoff_ms": (300,)},
+    {"max_attempts": 1, "retain_ms": 3_000},
+    {"max_attempts": 1, "retain_ms": 3_000, "dead_letter": "dead"},
     {"is_ordered": True, "max_jobs": 6, "overflow": "dead_letter_oldest", "dead_letter": "dead"},
-    {"is_ordered": True, "holds_on_dead": True, "max_attempts": 1},
+    {"is_ordered": True, "holds_on_dead": True, "max_attempts": 1, "retain_ms": 3_000},
     {"is_ordered": True, "holds_on_dead": True, "max_attempts": 1, "dead_letter": "dead"},
 )
 _MAX_POLICIES = 10_000

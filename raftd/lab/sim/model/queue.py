@@ -143,7 +143,7 @@ class Model:
         self.space["exhausted"] = self.has_rejected = False
         # A simulation has so few jobs that the sweep of expired keys ends in its first entry.
         self.space["swept"], self.is_sweep_due = None, False
-        self.space |= dict.fromkeys(("disk limit", "disk minimum", "set base"), 0)
+        self.space |= dict.fromkeys(("disk limit", "disk minimum", "set base", "idle before"), 0)
         self.usage, self.evicted = [0] * 3, [0] * 6
         #: The owner of the results of each parent's children.
         self.set_owners: dict[int, str] = {}

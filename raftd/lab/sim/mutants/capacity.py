@@ -7,6 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftd.jobs.capacity import (
+    abandoned_sets,
     admission,
     allowances,
     budgets,
@@ -93,6 +94,21 @@ def _full_tube_has_no_allowance(original: Any) -> Any:
 @mutant("sets stop all producers", memory_estimate, "COUNTED_SETS_SHARE")
 def _sets_stop_all_producers(original: Any) -> Any:
     return 100
+
+
+@mutant(
+    "results of dead parents stop producers",
+    abandoned_sets,
+    "_is_parent_stopped",
+    seed=2,
+    focus=Focus(
+        {"session workflow": 300, "session reserve": 300, "session finish": 300},
+        {"max_memory_bytes": 200_000},
+        policy="retain_ms",
+    ),
+)
+def _results_of_dead_parents_stop_producers(original: Any) -> Any:
+    return lambda queue, id: id not in queue.jobs
 
 
 @mutant("result rejected for lack of space", admission, "admit_value")
