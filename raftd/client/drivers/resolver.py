@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+from collections.abc import Iterable
 
 from raftd.client.core.node_choice import PendingName
 from raftd.client.tls import describe_connection_error
@@ -13,13 +14,18 @@ LOOKUP_POLL_S = 0.002
 
 
 def find_ips(host: str) -> list[str]:
-    """Return the addresses of a host. Raises OSError or UnicodeError.
+    """Return the addresses of a host. Raises OSError or UnicodeError."""
+    found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    return order_ips(str(address[0]) for *_, address in found)
+
+
+def order_ips(ips: Iterable[str]) -> list[str]:
+    """Return the distinct addresses in the order in which to try them.
 
     IPv4 comes first, because a node at `localhost` does not listen on IPv6 by default. Otherwise,
     the resolver's order is kept, which can spread clients over the nodes.
     """
-    found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    return sorted(dict.fromkeys(str(address[0]) for *_, address in found), key=lambda ip: ":" in ip)
+    return sorted(dict.fromkeys(ips), key=lambda ip: ":" in ip)
 
 
 def start_lookup(lookup: PendingName) -> None:

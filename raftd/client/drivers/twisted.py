@@ -17,9 +17,11 @@ from twisted.python import runtime
 from twisted.python.failure import Failure
 
 from raftd.client.calls.base import Call, T
+from raftd.client.core.node_choice import PendingName
 from raftd.client.core.reservations import Subscription
 from raftd.client.drivers.base import JobType
 from raftd.client.drivers.loop import Cancellable, LoopDriver
+from raftd.client.drivers.resolver import order_ips, start_lookup
 from raftd.client.errors import Refused
 from raftd.client.retry import Duration, Retry
 from raftd.client.tls import TlsFiles, to_server_name
@@ -104,6 +106,7 @@ class TwistedDriver(LoopDriver, Service):
             from twisted.internet import reactor  # imported late, as this installs the reactor
         self._reactor: Any = reactor
         self._has_wall_clock = self._reactor.seconds == runtime.seconds  # not a simulated clock
+        self.core.nodes.start_lookup = self._start_lookup
 
     def _check_tls(self, files: TlsFiles) -> None:
         build_tls_wrapper(files)
@@ -213,6 +216,17 @@ class TwistedDriver(LoopDriver, Service):
             if offset_s < previous_s - _CLOCK_CHECK_S:
                 self._reactor.callFromThread(lambda: self._tick_at(self._now_s))
 
+    def _start_lookup(self, lookup: PendingName) -> None:
+        """Use the resolver that the program has installed, if any.
+
+        The default resolver would occupy the reactor's thread pool, and delay its shutdown.
+        """
+        resolver = getattr(self._reactor, "nameResolver", None)
+        if resolver is None or type(resolver).__name__ == "GAIResolver":  # a private class
+            start_lookup(lookup)
+        else:
+            resolver.resolveHostName(_ResolutionReceiver(lookup), lookup.host)
+
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
         attempt = _ConnectionAttempt(self)
         try:
@@ -280,6 +294,26 @@ def _describe_failure(reason: Failure) -> str:
         if isinstance(parts, list)
         else str(reason.getErrorMessage())
     )
+
+
+class _ResolutionReceiver:
+    """The receiver of a resolver's addresses. The system's resolver is its fallback."""
+
+    def __init__(self, lookup: PendingName) -> None:
+        self._lookup = lookup
+        self._ips: list[str] = []
+
+    def resolutionBegan(self, resolution: object) -> None:
+        pass
+
+    def addressResolved(self, address: Any) -> None:
+        self._ips.append(address.host)
+
+    def resolutionComplete(self) -> None:
+        if self._ips:
+            self._lookup.ips, self._lookup.is_running = order_ips(self._ips), False
+        else:
+            start_lookup(self._lookup)
 
 
 class _Connection(Protocol):

@@ -8,6 +8,8 @@ import time
 from contextlib import ExitStack, closing, suppress
 
 import pytest
+from twisted.internet.address import IPv4Address
+from twisted.internet.epollreactor import EPollReactor
 
 from raftd.client import Unreachable
 from raftd.client.admin_connection import AdminConnection, connect_to_any
@@ -116,3 +118,24 @@ def test_closed_client_does_not_connect_after_its_lookup(resolver, make):
         server.settimeout(0.1)
         with pytest.raises(TimeoutError):
             server.accept()
+
+
+class InstalledResolver:
+    """A resolver for a reactor, which answers immediately."""
+
+    def __init__(self, ips):
+        self.ips = ips
+
+    def resolveHostName(self, receiver, host, port=0):
+        receiver.resolutionBegan(None)
+        for ip in self.ips:
+            receiver.addressResolved(IPv4Address("TCP", ip, port))
+        receiver.resolutionComplete()
+
+
+@pytest.mark.parametrize(("installed", "system"), [([REFUSING, HEALTHY], []), ([], [HEALTHY])])
+def test_twisted_client_uses_an_installed_resolver(port, resolver, monkeypatch, installed, system):
+    monkeypatch.setattr(EPollReactor, "nameResolver", InstalledResolver(installed))
+    resolver.ips = system
+    with closing(VARIANTS["TwistedClient"](f"raftd://{NAME}:{port}", timeout=10)) as queue:
+        assert queue.put("addresses", "a")
