@@ -65,3 +65,9 @@ def test_configuration_does_not_disable_the_log(code, queue, workers):
 def test_level_of_the_application_applies(queue, workers):
     log = run(workers, queue, at_import="logging.getLogger('raftd.work').setLevel('ERROR')")
     assert "it broke" not in log
+
+
+def test_application_can_disable_a_logger(queue, workers):
+    log = run(workers, queue, at_import="logging.getLogger('raftd.work').disabled = True")
+    assert "it broke" not in log
+    assert "message of the client" in log

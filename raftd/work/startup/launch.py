@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import inspect
 import logging
 import os
 import shlex
@@ -32,6 +33,7 @@ if TYPE_CHECKING:  # Windows cannot import this module
 
 #: Seconds allowed for exit handlers if a stuck function can prevent a normal exit.
 _STUCK_EXIT_TIMEOUT_S = 3.0
+_LOGGERS = ("raftd.work", "raftd.client", "raftd.django")
 
 
 def make_options(
@@ -128,6 +130,7 @@ def _run(
     argv = _parse_command(command) if command is not None else []
     if child is not None and names:
         child.guard_subprocesses()
+    _keep_loggers_enabled()
     functions = {tube: _load_function(name) for tube, name in names.items()}
     if child is not None:
         child.functions_loaded()
@@ -161,16 +164,28 @@ def _run(
 
 
 def _set_up_log() -> None:
-    """Log to standard error, unless the application has configured the root logger.
+    """Log to standard error, unless the application has configured the root logger."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s[%(process)d]: %(message)s")
+    for logger in map(logging.getLogger, _LOGGERS):
+        logger.addFilter(sanitize_traceback)
+
+
+def _keep_loggers_enabled() -> None:
+    """Let only the application itself disable the worker's loggers.
 
     By default, `dictConfig` and `fileConfig` disable each logger that they do not name, and a
-    function can call them at any time. The worker's loggers ignore this, but obey their levels.
+    function can call them at any time. Django has called `dictConfig` already.
     """
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s[%(process)d]: %(message)s")
-    members = {"disabled": property(lambda self: False, lambda self, value: None)}
-    for logger in map(logging.getLogger, ("raftd.work", "raftd.client", "raftd.django")):
+    members = {"disabled": property(lambda self: vars(self)["disabled"], _set_disabled)}
+    for logger in map(logging.getLogger, _LOGGERS):
         logger.__class__ = type(type(logger).__name__, (type(logger),), members)
-        logger.addFilter(sanitize_traceback)
+        logger.disabled = False
+
+
+def _set_disabled(logger: logging.Logger, value: bool) -> None:
+    caller = (frame := inspect.currentframe()) and frame.f_back
+    if not (value and caller and caller.f_globals.get("__name__") == "logging.config"):
+        vars(logger)["disabled"] = value
 
 
 def _parse_command(text: str) -> list[str]:
