@@ -5,7 +5,12 @@ Programs import them from `raftd.work`, because `raftd.client.Retry` configures 
 
 from __future__ import annotations
 
+import signal
+from functools import partial
+from traceback import walk_tb
+
 from raftd.client.retry import Duration, to_seconds
+from raftd.common.exit_signals import STOP_SIGNALS
 
 
 def _check_delay(delay: Duration) -> float:
@@ -60,8 +65,17 @@ def is_failure(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_failure, error.exceptions))
     if isinstance(error, SystemExit):
-        return error.code not in (None, 0, *range(_SIGNAL_STATUS + 1, 255))
+        has_error_status = error.code not in (None, 0, *range(_SIGNAL_STATUS + 1, 255))
+        return has_error_status and not _is_raised_by_stop_signal(error)
     return isinstance(error, Exception)
+
+
+def _is_raised_by_stop_signal(error: BaseException) -> bool:
+    """Return whether `error` has passed through the installed handler of a stop signal."""
+    handlers = map(signal.getsignal, STOP_SIGNALS)
+    functions = [item.func if isinstance(item, partial) else item for item in handlers]
+    codes = [getattr(function, "__code__", None) for function in functions]
+    return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
 
 
 #: Maximum delay in seconds. The client would reject an infinite delay.

@@ -450,6 +450,19 @@ def test_only_a_request_to_stop_is_not_a_failure(address, tube, make, error, att
         assert (queue.peek(id).attempts, job.is_held) == (attempts, False)
 
 
+@pytest.mark.parametrize(("number", "attempts"), [(signal.SIGTERM, 0), (signal.SIGUSR1, 1)])
+def test_exit_in_the_handler_of_a_stop_signal_is_not_a_failure(address, tube, number, attempts):
+    previous = signal.signal(number, lambda *_: sys.exit(1))
+    try:
+        with Client(address) as queue:
+            id = queue.put(tube, "x")
+            with pytest.raises(SystemExit), queue.reserve(tube):
+                signal.raise_signal(number)
+            assert queue.peek(id).attempts == attempts
+    finally:
+        signal.signal(number, previous)
+
+
 def test_job_that_stops_each_program_lets_the_other_jobs_run(address, observer, tube):
     (id, *_), texts = observer.put_many(tube, ["stop", "a", "b"]), []
     while "b" not in texts and len(texts) < 6:
