@@ -100,6 +100,8 @@ class JobWorker:
         lifecycle, signals = self._lifecycle, self._signals
         grace_s = lifecycle.options.grace_s
         lifecycle.stop()
+        if (tasks := self._tasks) is not None:
+            self._control.run_until(lambda: signals or not tasks.watchdog.delays_restart)
         if lifecycle:
             log.warning("stopping: waiting up to %g s for %d running jobs", grace_s, len(lifecycle))
         self._control.run_until(lambda: len(signals) > 1 or not lifecycle, grace_s)

@@ -28,6 +28,10 @@ async def work(job):
         await asyncio.sleep(float(seconds))
     if verb == "block":
         await block(float(seconds))
+    if verb == "delete":
+        await job.delete()
+        await block(float(seconds))
+        note("ended delete")
     if verb == "nest":
         await asyncio.create_task(block(float(seconds)))
 
@@ -113,6 +117,21 @@ def test_hung_loop_fails_only_the_job_that_blocks_it(handlers, queue, workers):
     assert "# the blocking call" in log
     assert "blocked the event loop" in queue.peek(hung).error
     assert (queue.peek(hung).state, queue.peek(innocent).attempts) == ("buried", 0)
+
+
+@pytest.mark.load
+def test_restart_waits_for_a_function_that_has_deleted_its_job(handlers, queue, workers):
+    handlers.write_text(
+        f"{HANDLERS}from raftd.work.runners import watchdog as w; w._MAX_STEP_S = 0"
+    )
+    _, waiting = queue.put_many(workers.tube, ["delete 8", "wait 600"], ttr=1)
+    process = workers.start("handlers:work", "--grace", "0")
+    process.read_until("the event loop is still blocked")
+    wait_for(lambda: queue.peek(waiting).state == "ready", 20)
+    assert "ended delete" not in workers.notes()
+    queue.delete(waiting)
+    process.read_until("exited with status 75; restarting it")
+    assert "ended delete" in workers.notes()
 
 
 @pytest.mark.load

@@ -20,6 +20,10 @@ _WARNING_S = 5.0
 _MAX_STEP_S = 60.0
 
 
+def _must_not_be_interrupted(attempt: Attempt) -> bool:
+    return attempt.limit_s == inf and not attempt.job.is_held and not attempt.job.lost
+
+
 class Watchdog:
     """The control thread's view of the event loop in the main thread.
 
@@ -43,6 +47,12 @@ class Watchdog:
         self._step_s = self._blocked_s = 0.0
         self._logged_stacks: set[str] = set()
         self._has_hung = False
+        self._spared: list[Attempt] = []
+
+    @property
+    def delays_restart(self) -> bool:
+        """Whether a function that the restart must not interrupt is still running."""
+        return any(attempt in self._spared for attempt in self._lifecycle.find_tasks())
 
     @property
     def is_blocked(self) -> bool:
@@ -71,12 +81,21 @@ class Watchdog:
             )
 
     def _give_up(self, suspects: list[Attempt]) -> None:
-        """Fail the jobs that have hung the loop, and release the others."""
+        """Fail the jobs that have hung the loop, and release the others.
+
+        A function that has finished its own job would not run again. If only such functions block
+        the loop, the restart waits for them.
+        """
         lifecycle, stack = self._lifecycle, format_stack(threading.main_thread())
         log.error("the event loop is still blocked; %s\n%s", RESTART_ADVICE, stack)
+        if suspects and all(map(_must_not_be_interrupted, suspects)):
+            self._spared = list(filter(_must_not_be_interrupted, lifecycle.find_tasks()))
+            log.warning("waiting for the functions that have finished their own jobs")
         self._has_hung = lifecycle.abandoned.needs_restart = True
         lifecycle.stop()
         for attempt in lifecycle.find_tasks():
+            if attempt in self._spared:
+                continue
             if attempt in suspects:
                 lifecycle.end(attempt, has_returned=False)
             else:
