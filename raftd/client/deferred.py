@@ -545,7 +545,7 @@ class TwistedClient(TwistedDriver):
     A call times out after `timeout` seconds; a reserve adds its own timeout to this limit.
     Calls raise Unreachable, TimedOut, OutcomeUnknown or Refused, all subclasses of RaftdError.
 
-    If the process is stalled for `silence_limit` seconds (default: 15, minimum: 5), the client is
+    If the process is stalled for `silence_limit` seconds (default: 30, minimum: 5), the client is
     disconnected and loses its reservations. A client that sets the limit also has that long, up to
     60 seconds, to reconnect after the loss of its node. The limit does not delay the detection of
     a process that has exited while it was connected."""

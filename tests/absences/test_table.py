@@ -23,7 +23,7 @@ from tests.absences.harness import RETURN_S, run_trial
 pytestmark = pytest.mark.load
 
 SESSION_TIMEOUT_S = 5
-DEFAULT_SILENCE_LIMIT_S = 15
+DEFAULT_SILENCE_LIMIT_S = 30
 HOST_TIMEOUT_S = 15
 MAX_PATIENCE_S = 60
 #: Seconds by which a job can be lost early, because silence begins with the last ping.

@@ -24,7 +24,7 @@ WORKFLOWS = {
     "stall": ["stall"],
 }
 #: Exceeds a node's default silence limit and the session timeout of the tests.
-STALL_S = int(os.environ.get("RAFTD_STALL_S", "19"))
+STALL_S = int(os.environ.get("RAFTD_STALL_S", "34"))
 #: Timeout of the workers' clients. An outage must last for several of these.
 TIMEOUT_S = float(os.environ.get("RAFTD_TIMEOUT_S", "0.5"))
 

@@ -47,7 +47,7 @@ class Worker(Client):
         (10_000, FEATURE_LEVEL, 10),
         (10_000, OLD_LEVEL, 10),
         (5_500, FEATURE_LEVEL, 5.5),
-        (0, FEATURE_LEVEL, 15),
+        (0, FEATURE_LEVEL, 30),
         (0, OLD_LEVEL, 30),
     ],
 )

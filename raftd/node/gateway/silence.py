@@ -66,8 +66,7 @@ class SilenceTimer:
         self._silent_after_s: float = MIN_SILENCE_S
         self._patience_ms = min(round(self._limit_s * 1_000), MAX_PATIENCE_MS) * bool(requested_ms)
         if client_level < SILENCE_LEVEL:
-            # Such a client need not ping before its limit, and can rely on twice the default.
-            self._limit_s *= 1 if requested_ms else 2
+            # Such a client need not ping before its limit.
             self._silent_after_s = self._limit_s
         self._silent_s = 0.0
         #: The time of the last data, if any has arrived since the last check.

@@ -29,7 +29,7 @@ STALL_S = 33
 
 
 @pytest.mark.parametrize(
-    ("requested_ms", "limit_ms"), [(0, 15_000), (1, 5_000), (-1, 5_000), (45_000, 45_000)]
+    ("requested_ms", "limit_ms"), [(0, 30_000), (1, 5_000), (-1, 5_000), (45_000, 45_000)]
 )
 def test_node_applies_the_requested_limit(requested_ms, limit_ms):
     listener, decoder = Listeners().client(), FrameDecoder()
