@@ -8,6 +8,7 @@ The modules can be read in any order:
 
 - `addresses.py`, `textfile.py` and `yamlfile.py` parse the text that users write.
 - `passwords.py` hashes passwords and tokens.
+- `cgroups.py` reads the memory limits of a container.
 - `clock.py` defines the interfaces that real and simulated clocks implement.
 - `note.py` and `histogram.py` carry log messages and measurements out of code that performs no I/O.
   They must remain free of clocks, files and randomness.

@@ -10,9 +10,11 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
+from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from raftd.common.cgroups import read_cgroup_limits
 from raftd.common.exit_signals import STOP_SIGNALS
 from raftd.work.child_process import (
     DUMP_SIGNAL,
@@ -71,6 +73,17 @@ class _Child:
 def _count_used_slots(children: Iterable[_Child]) -> int:
     """Count the running jobs of retiring processes. Until it exits, a process has at least one."""
     return sum(max(1, len(child.heartbeat.read_calls())) for child in children)
+
+
+def _fits_in_memory(pid: int, count: int) -> bool:
+    """Return whether `count` processes of the size of `pid` fit in the machine or container."""
+    proc, page_bytes = Path("/proc"), os.sysconf("SC_PAGE_SIZE")
+    try:
+        size_bytes = int((proc / f"{pid}/statm").read_text().split()[1]) * page_bytes
+    except OSError:  # not Linux
+        return True
+    limits = [os.sysconf("SC_PHYS_PAGES") * page_bytes, *read_cgroup_limits(proc)]
+    return count * size_bytes <= min(limits)
 
 
 class Processes:
@@ -178,7 +191,9 @@ class Processes:
             heartbeat.slots = max(heartbeat.slots, concurrency - used)
         elif child.retiring_s < _OVERLAP_DELAY_S:
             child.retiring_s += elapsed_s
-        elif _count_used_slots(child.lineage) < concurrency:
+        elif _count_used_slots(child.lineage) < concurrency and _fits_in_memory(
+            pid, len(self._running) + len(self._starts) + 1
+        ):
             self._log(f"worker process {pid} is still finishing jobs; starting its replacement")
             child.is_replaced = True
             self._starts.append((0.0, child.lineage))

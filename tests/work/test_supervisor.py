@@ -134,6 +134,28 @@ def test_replacement_uses_the_idle_threads_of_a_retiring_process(function, queue
     assert workers.stop(process)[0] == 0
 
 
+SLOW_AFTER_LEAK = """
+import time, handlers
+
+def work(job):
+    handlers.work(job)
+    time.sleep(4 if job.text == "leak" else 0)
+"""
+
+
+@pytest.mark.load
+def test_replacement_waits_for_the_memory_of_its_predecessor(handlers, queue, workers):
+    """The container has room for one process that has leaked 200 MiB, but not for two."""
+    setup = "import raftd.work.supervisor as s; s.read_cgroup_limits = lambda _: [400 << 20]"
+    (workers.directory / "slow.py").write_text(SLOW_AFTER_LEAK)
+    queue.put_many(workers.tube, ["leak", "short", "next"])
+    process = workers.start_after(setup, "slow:work", "--max-jobs", "2", "--threads", "2")
+    workers.wait_for("done next")
+    status, log = workers.stop(process)
+    assert (status, "still finishing" in log) == (0, False)
+    assert len(set(list_pids(workers))) == 2
+
+
 LISTENING = """
 import socket
 from tasks import work

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import ctypes
 import os
-import re
 import resource
 import threading
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from raftd.common.cgroups import read_cgroup_limits
 from raftd.limits import Limits
 
 #: Resident size of a node without jobs, with a margin for its connections.
@@ -41,8 +40,6 @@ _STATE_COPIES = 3
 #: Lower bound of the default limit, so that a node with very little memory still accepts jobs.
 _MIN_LIMIT_BYTES = 4 << 20
 
-_HIERARCHICAL_LIMIT = re.compile(r"^hierarchical_memory_limit (\d+)$", re.MULTILINE)
-
 _THREAD_STACK_BYTES = 1 << 20
 _M_ARENA_MAX = -8  # from glibc's malloc.h
 
@@ -60,7 +57,7 @@ def find_memory_limit(configured_bytes: int | None, proc: Path = Path("/proc")) 
         return MemoryLimit(configured_bytes, "set by max_memory_bytes")
     page_bytes = resource.getpagesize()
     totals = [(os.sysconf("SC_PHYS_PAGES") * page_bytes, _PROCESS_BYTES, "the machine's memory")]
-    totals += [(size, _PROCESS_BYTES, "the cgroup limit") for size in _read_cgroup_limits(proc)]
+    totals += [(size, _PROCESS_BYTES, "the cgroup limit") for size in read_cgroup_limits(proc)]
     address_space_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
     if address_space_bytes != resource.RLIM_INFINITY:
         used_bytes = _PROCESS_BYTES
@@ -107,42 +104,3 @@ def release_free_memory() -> None:
     """Return free heap pages to the system. glibc returns only those at the end of the heap."""
     with suppress(AttributeError):  # another C library
         ctypes.CDLL(None).malloc_trim(0)
-
-
-def _read_cgroup_limits(proc: Path) -> Iterator[int]:
-    """Yield the memory limits of the process's cgroups and their parents, for versions 1 and 2."""
-    try:
-        groups = os.fsdecode((proc / "self/cgroup").read_bytes()).splitlines()
-        mounts = os.fsdecode((proc / "self/mountinfo").read_bytes()).splitlines()
-    except OSError:
-        return
-    paths = {
-        controller: Path(path)
-        for _, controllers, path in (line.split(":", 2) for line in groups)
-        for controller in controllers.split(",")
-    }
-    for mount in mounts:
-        _, _, _, root, mount_point, *_, kind, _, options = mount.split(" ")
-        if kind == "cgroup2":
-            path, names = paths.get(""), ["memory.max", "memory.high"]
-        elif kind == "cgroup" and "memory" in options.split(","):
-            path, names = paths.get("memory"), ["memory.limit_in_bytes"]
-        else:
-            continue
-        root, mount_point = _unescape(root), _unescape(mount_point)
-        if path is None or not path.is_relative_to(root):
-            continue
-        group = path.relative_to(root)
-        # In version 1, this includes parents above the mount's root, such as the task on ECS.
-        with suppress(OSError):
-            statistics = Path(mount_point, group, "memory.stat").read_text()
-            yield from map(int, _HIERARCHICAL_LIMIT.findall(statistics))
-        for directory in (group, *group.parents):
-            for name in names:
-                with suppress(OSError, ValueError):  # "max" means unlimited
-                    yield int(Path(mount_point, directory, name).read_text())
-
-
-def _unescape(path: str) -> str:
-    """Decode a path in `mountinfo`, which has octal escapes for white space and backslashes."""
-    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), path)
