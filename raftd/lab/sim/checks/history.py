@@ -143,6 +143,8 @@ def _key(value: Any) -> bytes:
 
 def _command_key(command: list[Any]) -> bytes:
     """Encode a command without trailing empty fields, which gateways may omit for older nodes."""
+    if command[0] == PERFORM:
+        command = [*command[:-1], _to_required_fields(command[-1])]
     while command[-1] in (0, [], ""):
         command = command[:-1]
     return _key(command)
