@@ -51,7 +51,7 @@ class TaskAttempt:
     #: The job of the task's retry, or 0.
     retry_id: int = 0
     #: Whether a lack of room postpones the task without a failure. Only the limit on its attempts
-    #: stops a task that fails by itself, or that duplicates messages each time.
+    #: stops a task that raises its own error, or that duplicates messages each time.
     can_postpone: bool = True
 
     def waits_after(self, error: RaftdError) -> bool:

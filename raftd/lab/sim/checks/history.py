@@ -531,7 +531,7 @@ def _check_order(calls: list[RecordedCall], problems: list[str]) -> dict[int, in
 def _can_wait(command: list[Any]) -> bool:
     """Return whether a command is a blocking reserve."""
     if command[0] == PERFORM and command[1][0] == sessions.RESERVE:
-        return bool(command[1][-1] != 0)
+        return bool(command[1][3] != 0)
     return bool(command[0] == RESERVE and command[1] != 0)
 
 
