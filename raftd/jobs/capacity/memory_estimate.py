@@ -50,6 +50,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         stored_bytes -= values.kept_bytes
         if count and queue.level >= BUDGETS_LEVEL:
             stored_bytes -= len(values.by_tube) * sizes.TUBE
+            other_bytes -= len(values.by_tube) * sizes.TURN * (queue.level >= TURNS_LEVEL)
         other_bytes += (counts.delayed - count) * (sizes.TIMER + has_margins * sizes.DELAYED)
     if counts.buried and has_margins:
         other_bytes += counts.buried * sizes.BURIED

@@ -13,6 +13,7 @@ from raftd.schema import replies as r
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.tube_purposes import VALUE_DELAY_S
 from raftd.schema.users import Right
+from raftd.server.native.workflows import find_child_results
 from tests.jobs.auth.harness import ROOT, Secured, only
 from tests.jobs.harness import JOB
 
@@ -28,6 +29,29 @@ FROM_TASK = {"is_follow_up": True, "may_overfill": True}
 def value(key, body=b"v", ttl_ms=HOUR_MS, tube=RESULTS, **options):
     job = o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, body)
     return o.Put(tube, [job], unique=o.Unique(key, replaces=True), ttl_ms=ttl_ms, **options)
+
+
+def open_parent(queue, session=ANN):
+    return queue.put("albums", session, open_ms=10 * HOUR_MS).first
+
+
+def read_children(queue, parent):
+    return find_child_results(queue.machine, parent, 0, queue.now, ["albums", "mail"])
+
+
+def size(chord):
+    return value(f"value chord-unlock-{chord} size", b"3")
+
+
+def member(chord, number, body=b"v", **options):
+    return value(f"value {number}", body, tube=f"{RESULTS};chord-unlock-{chord}", **options)
+
+
+def read_chord(queue, chord):
+    """Return the chord's size, its first member and the mark of its loss."""
+    puts = size(chord), member(chord, 0)
+    found = [queue.read(put.unique.key, put.tube) for put in puts]
+    return [*found, queue.read(f"dropped chord-unlock-{chord}")]
 
 
 class Tenants(Secured):

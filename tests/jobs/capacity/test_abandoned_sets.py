@@ -11,8 +11,19 @@ from raftd.schema import replies as r
 from raftd.schema.levels import BUDGETS_LEVEL, FEATURE_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from tests.jobs.auth.harness import ROOT
-from tests.jobs.capacity.harness import ANN, BOB, HOUR_MS, LIMIT, PRODUCER, Tenants, value
-from tests.jobs.capacity.test_sets import member, open_parent, read_children, read_chord
+from tests.jobs.capacity.harness import (
+    ANN,
+    BOB,
+    HOUR_MS,
+    LIMIT,
+    PRODUCER,
+    Tenants,
+    member,
+    open_parent,
+    read_children,
+    read_chord,
+    value,
+)
 
 DAY_MS = 24 * HOUR_MS
 RESULT = bytes(4_000)

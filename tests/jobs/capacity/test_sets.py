@@ -11,7 +11,6 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.users import Right
-from raftd.server.native.workflows import find_child_results
 from tests.jobs.capacity.harness import (
     ANN,
     BOB,
@@ -20,32 +19,14 @@ from tests.jobs.capacity.harness import (
     PRODUCER,
     RESULTS,
     Tenants,
+    member,
+    open_parent,
+    read_children,
+    read_chord,
+    size,
     value,
 )
 from tests.jobs.harness import JOB, Queue
-
-
-def open_parent(queue, session=ANN):
-    return queue.put("albums", session, open_ms=10 * HOUR_MS).first
-
-
-def read_children(queue, parent):
-    return find_child_results(queue.machine, parent, 0, queue.now, ["albums", "mail"])
-
-
-def size(chord):
-    return value(f"value chord-unlock-{chord} size", b"3")
-
-
-def member(chord, number, body=b"v", **options):
-    return value(f"value {number}", body, tube=f"{RESULTS};chord-unlock-{chord}", **options)
-
-
-def read_chord(queue, chord):
-    """Return the chord's size, its first member and the mark of its loss."""
-    puts = size(chord), member(chord, 0)
-    found = [queue.read(put.unique.key, put.tube) for put in puts]
-    return [*found, queue.read(f"dropped chord-unlock-{chord}")]
 
 
 @pytest.mark.parametrize("put", [size(7), value("chord-unlock-7", b"", is_pinned=True)])

@@ -240,11 +240,12 @@ def _measure(model: Model) -> int:
         other += count_failure_bytes(job) if is_old else 0
     tubes = len(model.tubes())
     groups = [name for table in model.groups.values() for name in table["by name"]]
-    stored -= 900 * len({job["tube"] for job in find_values(model)}) * (not is_old)
+    value_tubes = len({job["tube"] for job in find_values(model)})
+    stored -= 900 * value_tubes * (not is_old)
     stored += 900 * tubes + 350 * len(model.policies) + 1_000 * min(tubes, len(groups))
     other += 50 * min(tubes, len(groups))
     retries = sum(bool(job["retry since"]) for job in model.in_state("ready"))
-    other += 80 * (tubes + len(groups)) * (model.level >= _TURNS_LEVEL)
+    other += 80 * (tubes - value_tubes + len(groups)) * (model.level >= _TURNS_LEVEL)
     other += 160 * retries + 600 * min(tubes, retries)
     stored += sum(950 + text_bytes(name) for name in groups)
     stored += sum(610 + 9 * len(parent["children"]) for parent in model.parents.values())
