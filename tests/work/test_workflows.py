@@ -136,3 +136,13 @@ def test_async_step_waits_for_room_without_blocking_the_loop(queue, workers):
     queue.set_policy(second, None)
     assert [queue.wait(id, 20).outcome for id in ids] == ["done", "done"]
     assert workers.notes() == "step a\nstep b\n"
+
+
+def test_burst_runs_each_waiting_step_once(queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    queue.set_policy(second := f"{workers.tube}.next", {"max_jobs": 2})
+    queue.put_many(workers.tube, ["first"] * 12)
+    process = workers.start("tasks:step", "--burst", "--threads", "4")
+    for _ in range(12):
+        queue.reserve(second, timeout=20).delete()
+    assert (workers.wait(process)[0], workers.notes()) == (0, "step first\n" * 12)

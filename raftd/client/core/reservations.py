@@ -262,6 +262,8 @@ class ReservedJobs(Requests):
     ) -> None:
         super().__init__(addresses, name, random, retry, cluster)
         self.reservations: dict[operations.JobAndToken, Reservation] = {}
+        #: The jobs whose delete is in flight, and that stay reserved if the cluster rejects it.
+        self._undecided: set[operations.JobAndToken] = set()
         self._is_progress_rejection_logged = False
         self._deletes = DeleteBatch()
 
@@ -337,8 +339,11 @@ class ReservedJobs(Requests):
             done(Refused(f"job {reservation.job.id} is already finished"))
             return
         reservation.can_retry = False
+        if stored or type(operation) is operations.DeleteAndPut:
+            self._undecided.add(reservation.key)
 
         def reply_received(result: object) -> None:
+            self._undecided.discard(reservation.key)
             reservation.can_retry = not isinstance(result, _APPLIED)
             if isinstance(result, r.UnchangedJobs) and result.jobs:
                 reservation.mark_lost(self._link.received_s)
@@ -467,7 +472,7 @@ class ReservedJobs(Requests):
 
     def _release_unclaimed(self, jobs: list[r.Job]) -> None:
         """Release jobs that arrived after their request was cancelled."""
-        keys = [(job.id, job.token) for job in jobs]
+        keys = [(job.id, job.token) for job in jobs if (job.id, job.token) not in self._undecided]
         self._release([key for key in keys if key not in self.reservations])
 
     def _release(self, keys: list[operations.JobAndToken]) -> None:

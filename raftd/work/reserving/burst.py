@@ -216,7 +216,7 @@ class Burst:
     def _has_running_jobs(self) -> bool:
         jobs, self._running = self._running, []
         for job in jobs:
-            if job.is_held:
+            if job._reservation.has_slot or job.is_held:  # a rejected step is held again
                 self._running.append(job)
             elif job._reservation.lacks_room and self._trusts_others:
                 self._postponed.add(job.id)

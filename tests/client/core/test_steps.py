@@ -73,3 +73,16 @@ def test_older_node_does_not_receive_a_put_without_its_options(options):
     peer.attach(level=7)
     peer.submit(replace(PUT, **options))
     assert (peer.sent(), list(map(type, peer.results))) == ([], [Refused])
+
+
+def test_end_of_a_subscription_does_not_release_a_job_whose_step_is_in_flight():
+    peer = Stepper()
+    first, _ = peer.sent()
+    peer.reply(first.id, r.TubeFull())
+    peer.core.unsubscribe(peer.subscription, peer.now_s)
+    peer.step()
+    stop, step = (request for request in peer.sent() if type(request.what) is not o.Flow)
+    peer.reply(stop.id, r.Jobs([job(1)]))  # the delivery was not confirmed
+    peer.reply(step.id, r.TubeFull())
+    assert o.Release not in [type(request.what) for request in peer.sent()]
+    assert peer.core.is_held(peer.job)
