@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftd.jobs.auth import permissions
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import URGENT_PRI, WAITING_MS, Job, JobState
@@ -63,6 +65,8 @@ def dispatch_to(queue: Queue, wait: Wait) -> None:
             deliver_job(queue, job.tube, wait, job)
         # At the step limit, the next entries continue with one tube after the other.
         tubes = turns.sort_tubes(queue, tubes, wait.takes_turns)
+    elif len(tubes) > 1:
+        tubes.sort(key=partial(turns.gives_way, queue))
     for tube in tubes:
         dispatch(queue, tube)
 

@@ -60,7 +60,7 @@ TUBE_GROUPS_MARGIN = 50
 
 # Additions from feature level 11: the turn and the yield of a tube or a group, the index entries of
 # a ready retry, the indexes themselves, and the mark of a step that lacks room.
-TURN = 80
+TURN = 120
 READY_RETRY = 160
 TUBE_RETRIES = 600
 WITHOUT_ROOM = 120

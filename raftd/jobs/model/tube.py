@@ -88,6 +88,8 @@ class Tube:
     yield_until_ms: int = 0
     #: Whether they yield beyond that time, because no job has been reserved since they began to.
     owes_turn: bool = False
+    #: Log time until which the tube gives way to less urgent jobs, because its steps lack room.
+    gives_way_until_ms: int = 0
     #: The token of the last job for a worker whose tubes take turns.
     turn: int = 0
     groups: TubeGroups | None = None

@@ -96,6 +96,8 @@ def end_attempt(
     if cause is Cause.TIME_TO_RUN or cause is Cause.TIME_LIMIT:
         waits.job_timed_out(queue, job)
     reservations.end_reservation(queue, job)
+    if cause is Cause.NO_ROOM:
+        turns.give_way(queue, job.tube, run_ms)
     is_retry = (is_failure and not is_as_in_beanstalkd) or cause in _POSTPONING_CAUSES
     if is_retry and queue.level >= TURNS_LEVEL:
         turns.make_retry(queue, job, run_ms)

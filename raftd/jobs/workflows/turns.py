@@ -6,6 +6,9 @@ snoozed. Retries go by the end of that attempt. The first retry keeps the place 
 it does not wait for a backlog. But when a retry ends unfinished again, the retries of its line
 yield to the other jobs for as long as it took, and for at least one reservation, because a worker
 can be slow to ask again. Neither kind can thus starve the other (I64).
+
+A tube in which a step was postponed *gives way* for a while, whatever the priorities and the order
+of a worker's tubes. Otherwise, the jobs that would make room might never run (I53).
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ from raftd.jobs.state import Queue
 
 #: The limit keeps one hung job from delaying all retries for long.
 _MAX_YIELD_MS = 300_000
+#: Even after a quick step, the worker needs time to ask for the jobs that make room.
+_MIN_GIVE_WAY_MS = 1_000
 
 
 # -- choosing a job -----------------------------------------------------------------------------
@@ -30,7 +35,9 @@ def find_next(queue: Queue, tube: Tube, now_ms: int) -> Job | None:
     """Return the ready job of `tube` whose turn it is at the log time `now_ms`, or None."""
     job: Job | None = tube.ungrouped.min()  # type: ignore[assignment]  # see `ReadyJob`
     if tube.retries is not None:
-        job = _choose(job, _find_job(queue, tube.retries.line.min()), _yields(tube, now_ms))
+        retry = _find_job(queue, tube.retries.line.min())
+        if not (job and retry and retry.pri < job.pri and now_ms < tube.gives_way_until_ms):
+            job = _choose(job, retry, _yields(tube, now_ms))
     if tube.groups is None or (group := select_group(queue, tube.groups, job)) is None:
         return job
     assert group.head is not None, "a group that is not blocked has a next job (I48)"
@@ -89,9 +96,21 @@ def sort_tubes(queue: Queue, tubes: Iterable[Tube], takes_turns: bool) -> list[T
     return [job.tube for job in sorted(jobs, key=lambda job: _rank(queue, job, takes_turns))]
 
 
-def _rank(queue: Queue, job: Job, takes_turns: bool) -> tuple[int, bool, int, int]:
+def _rank(queue: Queue, job: Job, takes_turns: bool) -> tuple[int, ...]:
     is_yielding = job.is_retry and _yields(_find_line(queue, job), queue.now_ms)
-    return job.pri, is_yielding, job.tube.turn if takes_turns else 0, job.id
+    turn = job.tube.turn if takes_turns else 0
+    return gives_way(queue, job.tube), job.pri, is_yielding, turn, job.id
+
+
+def gives_way(queue: Queue, tube: Tube) -> bool:
+    """Return whether a worker serves its other tubes first."""
+    return queue.now_ms < tube.gives_way_until_ms
+
+
+def give_way(queue: Queue, tube: Tube, run_ms: int) -> None:
+    """Let a tube give way, because a step was postponed after `run_ms`."""
+    until_ms = queue.now_ms + min(max(run_ms, _MIN_GIVE_WAY_MS), _MAX_YIELD_MS)
+    tube.gives_way_until_ms = max(tube.gives_way_until_ms, until_ms)
 
 
 # -- retries ------------------------------------------------------------------------------------
@@ -106,7 +125,8 @@ def make_retry(queue: Queue, job: Job, run_ms: int) -> None:
     """Make a retry of a dequeued job, whose attempt has ended after `run_ms`."""
     if job.is_retry:
         line = _find_line(queue, job)
-        until_ms = queue.now_ms + min(run_ms, _MAX_YIELD_MS)
+        # The other jobs of the tube cannot use the time in which it gives way.
+        until_ms = max(queue.now_ms, job.tube.gives_way_until_ms) + min(run_ms, _MAX_YIELD_MS)
         line.yield_until_ms, line.owes_turn = max(line.yield_until_ms, until_ms), True
     queue.edit_activity(job).retry_since_ms = max(1, queue.now_ms)
 

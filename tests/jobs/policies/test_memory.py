@@ -131,6 +131,7 @@ def take_turns(queue, rounds, **options):
     for id in IDS:
         for round in range(rounds):
             queue.request(o.Reserve([f"name-{id}"], takes_turns=True))
+            queue.machine.tubes[f"name-{id}"].gives_way_until_ms = queue.now
             queue.request(
                 o.Release([(id, 0)], is_snooze=True) if round < 2 else o.Delete([(id, 0)])
             )

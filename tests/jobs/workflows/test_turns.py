@@ -218,3 +218,34 @@ def test_step_that_can_never_fit_fails():
     assert queue.request(step) == r.JobTooBig()
     queue.change(o.Fail, job.id)
     assert queue.machine.attempts(queue.machine.jobs[1]) == 1
+
+
+@pytest.mark.parametrize("takes_turns", [True, False])
+def test_tube_without_room_gives_way_whatever_its_priority_or_place(takes_turns):
+    queue = Flows(a=Policy(max_attempts=2), b=Policy(max_jobs=1))
+    fill(queue, a=3)
+    queue.send(new_job(pri=9_000), "b")
+    (id,) = queue.ids("a", 1)
+    queue.change(o.Fail, id, lacks_room=True)
+    assert subscribe(queue, "ab", 2, takes_turns) == "ba"
+
+
+def test_postponed_steps_give_way_to_their_less_urgent_successors():
+    queue = Flows()
+    queue.add(count=2)
+    queue.send(new_job(pri=9_000))
+    for _ in range(2):
+        run(queue, lacks_room=True)
+    assert queue.ids(count=2) == [3, 1]
+
+
+def test_steps_that_never_find_room_leave_time_to_their_own_tube():
+    queue = Flows()
+    fill(queue, mail=9, other=9)
+    run(queue, lacks_room=True)
+    queue.later(ATTEMPT_MS)
+    assert run(queue, lacks_room=True) == 1
+    for tube in "other", "mail":
+        queue.later(ATTEMPT_MS * 2 // 3)
+        jobs = queue.request(o.Reserve(["mail", "other"], 3)).jobs
+        assert [(job.tube, job.id != 1) for job in jobs] == [(tube, True)] * 3

@@ -100,6 +100,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "using, watching": [tube.using, tube.watching],
             "groups": _describe_groups(tube),
             "turn, yields": [tube.turn, (tube.yield_until_ms, tube.owes_turn)],
+            "gives way": tube.gives_way_until_ms,
             "next": (job := find_next(machine, tube, machine.now_ms)) and job.id,
         }
         for tube in machine.tubes.values()
@@ -478,6 +479,7 @@ def _describe_tube(model: Model, name: str) -> Description:
         else None,
         "groups": _describe_model_groups(model, name),
         "turn, yields": [model.turns.get(name, 0), model.yields.get(name, (0, False))],
+        "gives way": model.gives_way.get(name, 0),
         "next": (job := groups.find_next(model, [name])) and job["id"],
         "put, deleted": [model.puts.get(name, 0), model.deletes.get(name, 0)],
         "using, watching": [

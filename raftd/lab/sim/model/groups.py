@@ -77,7 +77,8 @@ def find_next(model: Model, tubes: Any, takes_turns: bool = False, now_ms: int =
 
     def rank(job: Job) -> tuple[int, ...]:
         is_yielding = bool(job["retry since"]) and _is_yielding(model, job, now_ms)
-        return job["pri"], is_yielding, takes_turns * model.turns.get(job["tube"], 0), job["id"]
+        turn = takes_turns * model.turns.get(job["tube"], 0)
+        return gives_way(model, job["tube"], now_ms), job["pri"], is_yielding, turn, job["id"]
 
     firsts = (_find_next_in_tube(model, tube, now_ms) for tube in set(tubes))
     return min(filter(None, firsts), key=rank, default=None)
@@ -103,12 +104,19 @@ def _find_next_in_tube(model: Model, tube: str, now_ms: int) -> Job | None:
         if not name or not group["rules"][1]:
             line = [job for job in ready if job["group"] == name]
         line.sort(key=_line_order)
+        if not name and gives_way(model, tube, now_ms):
+            others = [job for job in line if not job["retry since"]]
+            line = others if others and line[0]["pri"] < others[0]["pri"] else line
         job = line[0]
         retry = next((other for other in line if other["retry since"]), job)
         if _priority_order(retry) < _priority_order(job) and not _is_yielding(model, job, now_ms):
             job = retry
         turns.append(((job["pri"], group["turn"], (line[0] if name else job)["id"]), job))
     return min(turns, key=lambda turn: turn[0])[1] if turns else None
+
+
+def gives_way(model: Model, tube: str, now_ms: int) -> bool:
+    return bool(now_ms < model.gives_way.get(tube, 0))
 
 
 def _find_yields(model: Model, job: Job) -> tuple[Any, str]:
@@ -134,7 +142,8 @@ def make_retry(model: Model, job: Job) -> None:
         return
     if job["retry since"]:
         table, key = _find_yields(model, job)
-        until_ms = model.now_ms + min(tracking.find_run_ms(model, job), 300_000)
+        from_ms = max(model.now_ms, model.gives_way.get(job["tube"], 0))
+        until_ms = from_ms + min(tracking.find_run_ms(model, job), 300_000)
         table[key] = max(table.get(key, (0,))[0], until_ms), True
     job["retry since"] = model.now_ms
 

@@ -132,6 +132,7 @@ class Model:
         #: By tube, the token of its last turn, and how its retries yield.
         self.turns: dict[str, int] = {}
         self.yields: dict[str, tuple[int, bool]] = {}
+        self.gives_way: dict[str, int] = {}  # until when, by tube
         self.deletes: dict[str, int] = {}
         self.max_job_bytes = _MAX_JOB_BYTES
         self.is_disk_space_low = False
@@ -463,7 +464,7 @@ class Model:
         existing = self.tubes()
         self.spend(len(self.pauses.keys() - existing) * self.cost["paused_tube"])
         pauses = self.pauses, self.pause_lengths, self.pause_counts
-        for table in (*pauses, self.puts, self.deletes, self.turns, self.yields):
+        for table in (*pauses, self.puts, self.deletes, self.turns, self.yields, self.gives_way):
             for name in table.keys() - existing:
                 del table[name]
         self.undispatched = [name for name in self.undispatched if name in existing]

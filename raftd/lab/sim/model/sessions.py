@@ -603,6 +603,8 @@ def _dispatch_to(model: Model, wait: Wait) -> None:
         unsorted, tubes = set(tubes), []
         while job := groups.find_next(model, unsorted - set(tubes), wait["takes_turns"]):
             tubes.append(job["tube"])
+    else:
+        tubes.sort(key=lambda tube: groups.gives_way(model, tube, model.now_ms))
     for tube in tubes:
         model.dispatch(tube)
 

@@ -47,6 +47,11 @@ def _retries_stop_yielding_before_the_worker_asks(original: Any) -> Any:
     return lambda line, now_ms: now_ms < line.yield_until_ms
 
 
+@mutant("tube without room does not give way", turns, "give_way")
+def _tube_without_room_does_not_give_way(original: Any) -> Any:
+    return lambda queue, tube, run_ms: None
+
+
 @mutant("dead letter stays a retry", turns, "end_retries")
 def _dead_letter_stays_a_retry(original: Any) -> Any:
     return lambda job: None

@@ -34,7 +34,9 @@ _SLACK_MS = 2_000
 class _Worker:
     """A client session that subscribes as `raftd work` does, or with `prefetch` 0, reserves."""
 
-    def __init__(self, application: Application, tubes: list[str], prefetch: int) -> None:
+    def __init__(
+        self, application: Application, tubes: list[str], prefetch: int, takes_turns: bool = True
+    ) -> None:
         self._application, self._tubes, self._prefetch = application, tubes, prefetch
         self._ids, self._received = count(1), 0
         self._jobs: deque[r.Job] = deque()
@@ -43,7 +45,7 @@ class _Worker:
         application.send(c.ChangeAccess(1, [u.AddUser(_USER), *rights, token]))
         application.send(c.AttachAs(_CONNECTION, bytes(16), u.Login("certificate", _USER)))
         if prefetch:
-            self.request(o.Subscribe(tubes, prefetch, 1, takes_turns=True))
+            self.request(o.Subscribe(tubes, prefetch, 1, takes_turns=takes_turns))
 
     def request(self, operation: o.Operation) -> r.OperationReply:
         id = next(self._ids)
@@ -95,7 +97,9 @@ def _check_pipeline(application: Application, limit: str, random: Random) -> Non
         max_bytes = machine.tube(target).bytes + 3 * _GROWTH_BYTES
         policies[target] = Policy(max_attempts=2, max_bytes=max_bytes)
     application.perform(o.SetPolicies([PolicyChange(*change) for change in policies.items()]))
-    worker = _Worker(application, list(policies), prefetch)
+    # Celery serves its tubes in the listed order, and successors can be less urgent.
+    takes_turns, pri = random.choice(((True, 1), (True, 1), (False, 1), (True, 2)))
+    worker = _Worker(application, list(policies), prefetch, takes_turns)
     if limit == "memory":
         application.apply(c.MemoryLimit(max(machine.usage.stored_bytes, 40_000), 1))
     elif limit == "disk":
@@ -103,9 +107,15 @@ def _check_pipeline(application: Application, limit: str, random: Random) -> Non
     elif limit == "quota":
         application.send(c.ChangeAccess(1, [u.SetQuota(_USER, u.Quota(jobs_per_s=2))]))
     runs: Counter[bool] = Counter()
+    first_step_ms = random.choice((_QUICK_MS, 2_000))  # slow steps outlast all delays
     # With turns, the second steps make room as fast as the first steps take it.
-    takes_turns = prefetch == 1 and target == "second" and limit != "quota"
-    max_runs, until_ms = _STEPS * (1 if takes_turns else 8), machine.now_ms + 600_000
+    is_balanced = (takes_turns, pri, prefetch, target) == (
+        True,
+        1,
+        1,
+        "second",
+    ) and limit != "quota"
+    max_runs, until_ms = _STEPS * (1 if is_balanced else 8), machine.now_ms + 1_800_000
     while runs[True] < _STEPS:
         text = f"at the limit {limit!r}, {runs[False]} first steps have led to {runs[True]} second"
         require(runs[False] <= max_runs and machine.now_ms < until_ms, "I53", text)
@@ -114,8 +124,8 @@ def _check_pipeline(application: Application, limit: str, random: Random) -> Non
             continue
         require(not job.failures, "I53", f"the limit {limit!r} has made a step fail")
         runs[is_second := len(job.body) >= _GROWTH_BYTES] += 1
-        application.wait(_QUICK_MS)
-        key, successor = (job.id, job.token), o.NewJob(1, 0, 60_000, bytes(_GROWTH_BYTES))
+        application.wait(_QUICK_MS if is_second else first_step_ms)
+        key, successor = (job.id, job.token), o.NewJob(pri, 0, 60_000, bytes(_GROWTH_BYTES))
         step = o.DeleteAndPut(key, [o.Put(target, [successor], headers=_PADDING)])
         worker.finish(o.Delete([key]) if is_second else step, o.Fail([key], error="no room"))
 
