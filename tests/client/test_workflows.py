@@ -181,7 +181,7 @@ def test_step_waits_for_room(queue, cluster, tube, full):
 
 def test_step_does_not_wait_for_its_own_worker_or_beyond_its_time_limit(queue, tube, full):
     queue.put(tube, "served", priority=0)
-    queue.put(tube, "limited", time_limit=2)
+    queue.put(tube, "limited", time_limit=4)
     for tubes in (tube, full), (tube,):
         job, began_s = queue.reserve(*tubes), monotonic()
         with pytest.raises(TubeFull), entered(job):

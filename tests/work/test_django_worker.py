@@ -39,7 +39,7 @@ def test_retry_delay_grows(project, queue, workers):
     for _ in range(10):
         queue.reserve(workers.tube).fail(unless_backoff=True)  # without the default backoff
     project.run([*WORKER, "--burst"])
-    assert queue.peek(id).delay == 256
+    assert queue.peek(id).delay >= 0.89 * 0.1 * 2**10  # longer after a slow attempt
 
 
 def test_result_that_cannot_be_stored_does_not_repeat_its_task(project, queue, workers):

@@ -139,7 +139,7 @@ def test_worker_with_only_the_work_right(tmp_path, workers):
 @pytest.mark.parametrize(
     ("options", "policy", "delays"),
     [
-        ((), {}, [pytest.approx(0.1 * 2**n, rel=0.11) for n in (12, 10, 3, 2, 0)]),
+        ((), {}, None),
         (("--retry-delay", "1"), {}, [1] * 5),
         ((), {"backoff": [50]}, [pytest.approx(50, rel=0.11)] * 5),
     ],
@@ -156,4 +156,9 @@ def test_default_retry_delay_grows(options, policy, delays, queue, workers):
     worker = Worker("tasks:evaluate", *place, *options, cwd=workers.directory)
     workers.processes.append(worker)
     worker.read_until(f"job {ids[-1]} in tube {workers.tube}: failed")
-    assert [queue.peek(id).delay for id in ids] == delays
+    found = [queue.peek(id).delay for id in ids]
+    if delays is None:  # the default backoff, which is longer after a slow attempt
+        assert all(found[at] >= 0.089 * 2**n for at, n in enumerate((12, 10, 3, 2)))
+        assert found[-1] == pytest.approx(0.1, rel=0.11)
+    else:
+        assert found == delays

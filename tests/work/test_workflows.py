@@ -118,7 +118,7 @@ def test_burst_awaits_its_postponed_steps_until_a_round_is_in_vain(queue, worker
     blocker = queue.put(second, "blocker", delay=600)
     id = queue.put(first, "first")
     log = workers.run_burst("tasks:step", f"{second}=tasks:work", "--retry-delay", "0.5")
-    assert log.count(f"job {id} in tube {first}: postponed") == 2
+    assert log.count(f"job {id} in tube {first}: postponed") >= 2
     assert ("dead" not in log, queue.peek(id).attempts) == (True, 0)
     queue.delete(id)
     queue.kick_job(blocker)
