@@ -15,7 +15,7 @@ from raftd.lab.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.lab.bench.loaders.generator import Protocol
 from raftd.lab.bench.rounds import ProcessCounts
 from raftd.lab.bench.servers.base import Server
-from raftd.testing.local_cluster import LocalCluster
+from raftd.testing.local_cluster import LocalCluster, wait_for
 
 _TIMEOUT_S = 5.0
 _METRIC = re.compile(
@@ -41,6 +41,8 @@ class RaftdServer(Server):
 
     def _start(self, directory: Path, stack: ExitStack) -> None:
         self.cluster = stack.enter_context(self._create_cluster(directory, self._nodes))
+        # A majority can elect a leader before the last node listens.
+        wait_for(lambda: all(map(self.cluster.stats, self.cluster.nodes)), description="all nodes")
         self.tls = self.cluster.tls
         variant = " with TLS" if self.tls else " over HTTP" if self.protocol == "http" else ""
         size = f"{self._nodes} node{'s' if self._nodes > 1 else ''}"
