@@ -234,7 +234,7 @@ def repeat(job):
     if job.text == "snooze" and job.reserves <= 5:
         raise Snooze(0)
     if job.text == "hang":
-        time.sleep(0.2)
+        time.sleep(0.2)  # the duration of an attempt determines its backoff and yield
         raise TimeoutError
     note("done " + job.text)
 

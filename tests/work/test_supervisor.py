@@ -139,7 +139,7 @@ import time, handlers
 
 def work(job):
     handlers.work(job)
-    time.sleep(4 if job.text == "leak" else 0)
+    time.sleep(4 if job.text == "leak" else 0)  # outlast the delay of an early replacement
 """
 
 

@@ -286,7 +286,7 @@ class ThreadDriver(Driver):
             super()._release_if_held(reservation)
 
     def _sleep(self, seconds: float) -> None:
-        time.sleep(seconds)
+        time.sleep(seconds)  # a step polls for room, because no event reports it
 
     def _new_subscription(self, tubes: list[str], prefetch: int, concurrency: int) -> Subscription:
         self._check_process()
