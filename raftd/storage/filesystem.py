@@ -100,9 +100,9 @@ class FileSystem(Protocol):
         """
 
     def link(self, path: str, to: str) -> None:
-        """Give a file that no longer changes a second name, or else copy it.
+        """Give a file a second name, which is durable after `sync_directory`.
 
-        The name is durable after `sync_directory`.
+        Raises OSError if the file system has no hard links.
         """
 
     def sync_directory(self, path: str) -> None:
@@ -313,12 +313,7 @@ class RealFileSystem:
         os.rename(path, to)
 
     def link(self, path: str, to: str) -> None:
-        try:
-            os.link(path, to)
-        except OSError:  # the file system has no hard links, or the directories are on two disks
-            shutil.copy(path, to)
-            with closing(RealFile(to)) as file:
-                file.sync()
+        os.link(path, to)
 
     def sync_directory(self, path: str) -> None:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

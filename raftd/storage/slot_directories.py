@@ -14,6 +14,7 @@ from random import Random
 
 from raftd.common.addresses import SLOTS
 from raftd.errors import ADVICE, CorruptionError, StorageError
+from raftd.storage.diverged_copy import move_copies
 from raftd.storage.filesystem import FileSystem, RealFileSystem
 from raftd.storage.segment_format import new_id
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
@@ -124,7 +125,14 @@ class SlotDirectories:
         self._fs.unlock(f"{self._new}/lock")
 
     def delete_removed(self, cluster_id: bytes) -> None:
-        """Delete the data of the slot's previous nodes in the given cluster."""
+        """Delete the data of the slot's previous nodes in the given cluster.
+
+        The copies of diverged states may have jobs that no node has, so they move to the directory
+        of the current node.
+        """
         for path in self.find_removed():
             if path.startswith(f"{self._removed_prefix}{cluster_id.hex()}-"):
+                current = self.find()
+                assert current is not None, "only a member deletes the data of its predecessors"
+                move_copies(self._fs, path, current)
                 self._fs.remove_directory(path)

@@ -355,8 +355,10 @@ class Store:
         )
         return last
 
-    def install(self, snapshot: Snapshot, meta: Meta, done: Done, keeps_log: bool = False) -> None:
-        """Replace the older snapshots and the log with the received snapshot, then call `done`.
+    def install(
+        self, snapshot: Snapshot, meta: Meta, done: Done, keeps_log: bool = False, sender: int = 0
+    ) -> None:
+        """Replace the older snapshots and the log with the snapshot of `sender`, then call `done`.
 
         `done` is called only after the change is durable. With `keeps_log`, the log contains the
         snapshot's last entry, and stays as it is.
@@ -375,6 +377,7 @@ class Store:
                 cluster_id=cluster_id,
                 diverged_index=0,
                 has_unconfirmed_copy=True,
+                copied_from=sender,
             )
 
             def install_files() -> None:

@@ -71,7 +71,8 @@ class Identity(msgspec.Struct, frozen=True):
     - `diverged_index` is the entry at which the state differed from that of a majority, or 0. Only
       a snapshot after that entry is valid.
     - `has_unconfirmed_copy` means that the state stems from a leader's snapshot, and that no
-      comparison has shown since then that other nodes have it too.
+      comparison has shown since then that other nodes have it too. `copied_from` is that leader,
+      or 0 if it is unknown.
 
     Older versions of raftd ignore and drop unknown fields.
     """
@@ -98,6 +99,7 @@ class Identity(msgspec.Struct, frozen=True):
     has_unconfirmed_copy: Annotated[bool, Since(10)] = False
     log_end: Annotated[LogEnd, Since(10)] = LogEnd()
     committed: Annotated[tuple[int, int], Since(10)] = (0, 0)
+    copied_from: Annotated[int, Since(11)] = 0
 
     def has_diverged(self, snapshot_index: int) -> bool:
         """Return whether the state that follows from this snapshot has to be replaced."""

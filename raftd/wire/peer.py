@@ -145,7 +145,7 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True, tag=42):
 
     `is_hashing` means that another digest is in progress. `digest_due_ms` is the log time of the
     next digest, or 0. A `diverged_index` other than 0 requests a snapshot after that entry.
-    `has_unconfirmed_copy` is as in the vote file.
+    `has_unconfirmed_copy` and `copied_from` are as in the vote file.
     """
 
     since = 10
@@ -156,6 +156,7 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True, tag=42):
     digest_due_ms: int
     diverged_index: int
     has_unconfirmed_copy: bool
+    copied_from: Annotated[int, Since(11)] = 0
 
 
 class FileCheckRequest(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):

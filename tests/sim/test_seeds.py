@@ -207,6 +207,18 @@ CAUGHT_BY = {
         operations.Delete,
         ["work"],
     ),
+    "copy outvotes nobody": find_test(
+        "tests/node/peers/comparison/test_rebuild.py",
+        "test_node_that_differs_from_its_copy_and_from_the_third_node_is_rebuilt",
+    ),
+    "copy confirmed only by a scrub": find_test(
+        "tests/node/peers/comparison/test_rebuild.py",
+        "test_copy_is_confirmed_when_the_third_node_returns",
+    ),
+    "dispute forgotten": find_test(
+        "tests/node/peers/comparison/test_rebuild.py",
+        "test_dispute_outlasts_the_digests_that_a_node_misses",
+    ),
     "copied state outvotes a voter": find_test(
         "tests/node/peers/comparison/test_rebuild.py",
         "test_copy_of_a_wrong_leader_does_not_outvote_the_correct_node",

@@ -75,6 +75,17 @@ def test_only_removed_data_of_the_same_cluster_is_deleted(restart, tmp_path):
     assert {path.name for path in tmp_path.iterdir()} == {"202", "removed-2-62-2"}
 
 
+def test_copy_of_a_diverged_state_survives_when_the_node_rejoins(restart, tmp_path):
+    assign(restart(), 2)
+    (tmp_path / "2/diverged-17").mkdir()
+    (tmp_path / "2/diverged-17/vote.a").write_text("kept")
+    mark_removed(RealFileSystem(), f"{tmp_path}/2")
+    assign(restart(), 102)
+    restart().delete_removed(b"a")
+    assert [path.name for path in tmp_path.iterdir()] == ["102"]
+    assert (tmp_path / "102/diverged-17/vote.a").read_text() == "kept"
+
+
 def test_directory_of_another_slot_is_not_used(restart, tmp_path):
     assign(SlotDirectories(str(tmp_path), 3), 3)
     assert restart().find() is None

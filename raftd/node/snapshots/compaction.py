@@ -554,16 +554,18 @@ class Compaction:
         elif self._raft.begin_installation(snapshot):
             self._node.note(f"loading snapshot at index {snapshot.index} from node {sender}")
             loader = Loader(StateMachine(self._config.costs), self._config.level)
-            self._load(snapshot, meta, loader, self._incoming.pieces())
+            self._load(sender, snapshot, meta, loader, self._incoming.pieces())
 
     def _load(
-        self, snapshot: Snapshot, meta: Meta, loader: Loader, pieces: Iterator[bytes]
+        self, sender: int, snapshot: Snapshot, meta: Meta, loader: Loader, pieces: Iterator[bytes]
     ) -> None:
         """Load one piece of the snapshot per reactor iteration, then install the snapshot."""
         piece = next(pieces, None)
         if piece is not None:
             loader.feed(piece)
-            self._clock.callLater(0, self._run_guarded, self._load, snapshot, meta, loader, pieces)
+            self._clock.callLater(
+                0, self._run_guarded, self._load, sender, snapshot, meta, loader, pieces
+            )
             return
         machine = loader.finish()
         self._store.install(
@@ -571,6 +573,7 @@ class Compaction:
             meta,
             partial(self._run_guarded, self._snapshot_installed, snapshot, meta, machine),
             keeps_log=self._raft.has_last_entry(snapshot),
+            sender=sender,
         )
 
     def _snapshot_installed(self, snapshot: Snapshot, meta: Meta, machine: StateMachine) -> None:

@@ -73,4 +73,24 @@ def _divergence_forgotten(original: Any) -> Any:
 
 @mutant("copied state outvotes a voter", reports, "find_verdict", detected_by_simulator=False)
 def _copies_count(original: Any) -> Any:
-    return lambda node, hashes, voter_sets, copies: original(node, hashes, voter_sets)
+    return lambda node, hashes, voter_sets, copies: original(node, hashes, voter_sets, {})
+
+
+@mutant("copy outvotes nobody", verdict, "_find_witnesses", detected_by_simulator=False)
+def _copies_never_count(original: Any) -> Any:
+    return lambda group, dissenters, copies: group - copies.keys()
+
+
+@mutant("dispute forgotten", reports, "track_differences", detected_by_simulator=False)
+def _dispute_forgotten(original: Any) -> Any:
+    return lambda known, *arguments: original({}, *arguments)
+
+
+@mutant(
+    "copy confirmed only by a scrub",
+    reports.StateComparison,
+    "_settle",
+    detected_by_simulator=False,
+)
+def _copy_not_confirmed(original: Any) -> Any:
+    return lambda *arguments: None

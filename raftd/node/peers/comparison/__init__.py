@@ -8,7 +8,7 @@ nodes choose alike, and reports the hashes to its peers: a cheap *summary* every
 Each node draws its own conclusion from the reports. It has *diverged* if a majority of the voters
 have the same hash, and its own is different. If hashes differ and none has a majority, the state is
 *disputed*, and the nodes only report that. A node that has installed a leader's snapshot outvotes
-no other node until a comparison of digests has confirmed its state.
+only that leader, until a comparison of digests has confirmed its state.
 
 Invariants (I58):
 

@@ -12,7 +12,12 @@ from collections.abc import Callable
 from raftd.jobs.snapshot.hashes import is_comparable, summarize
 from raftd.limits import TICK_MS
 from raftd.node.peers.comparison.digests import Digests
-from raftd.node.peers.comparison.verdict import StateVerdict, find_verdict
+from raftd.node.peers.comparison.verdict import (
+    Hashes,
+    StateVerdict,
+    find_verdict,
+    track_differences,
+)
 from raftd.node.peers.feature_levels import FeatureLevels
 from raftd.node.state import NodeState
 from raftd.raft.membership import format_nodes
@@ -28,6 +33,8 @@ _KEPT_SUMMARIES = 16
 _REPORT_TICKS = 5 * INTERVAL_MS // TICK_MS
 #: Ticks for which states must differ without a majority, because the next report may decide.
 _DISPUTE_TICKS = 3 * INTERVAL_MS // TICK_MS
+#: The first and the longest pause between comparisons of digests that leave a question open.
+_MIN_PAUSE_TICKS, _MAX_PAUSE_TICKS = INTERVAL_MS // TICK_MS, 3_600_000 // TICK_MS
 
 
 class StateComparison:
@@ -48,6 +55,10 @@ class StateComparison:
         self._reports: dict[int, tuple[StateReport, int]] = {}
         self._report_tick = 0
         self._undisputed_tick = 0
+        #: The results of `track_differences` for the summaries and for the digests.
+        self._differences: list[dict[int, int]] = [{}, {}]
+        #: The earliest tick for a comparison that settles an open question, and the next pause.
+        self._settle_tick, self._pause_ticks = 0, _MIN_PAUSE_TICKS
         self._has_news = False
         #: Whether this node has been diverged at any time since the last call of `start`.
         self._has_diverged = False
@@ -112,7 +123,7 @@ class StateComparison:
             self._digests.request()
 
     def _forget_hashes(self) -> None:
-        self._summaries = {}
+        self._summaries, self._differences = {}, [{}, {}]
         self._digests.clear()
         self._report_tick = 0
 
@@ -156,6 +167,7 @@ class StateComparison:
             # The leader sends no entries while it offers a snapshot.
             0 if self._node.is_keeping_copy else raft.diverged_index,
             self._node.store.identity.has_unconfirmed_copy,
+            self._node.store.identity.copied_from,
         )
         for peer in raft.peers:
             if self._levels.find(peer) >= COMPARISON_LEVEL:
@@ -166,16 +178,24 @@ class StateComparison:
     def judge(self) -> tuple[StateVerdict, StateVerdict]:
         """Return the verdicts on the summaries and on the digests."""
         node, voter_sets = self._node.config.node, self._node.raft.membership.voter_sets
-        summaries, digests = {node: self._summaries}, {node: self._digests.by_index}
-        copies = {node} if self._node.store.identity.has_unconfirmed_copy else set()
+        identity = self._node.store.identity
+        copies = {node: identity.copied_from} if identity.has_unconfirmed_copy else {}
         for peer, (report, _) in self._reports.items():
-            summaries[peer], digests[peer] = report.summaries, report.digests
             if report.has_unconfirmed_copy:
-                copies.add(peer)
+                copies[peer] = report.copied_from
+        summaries, digests = self._collect_hashes()
         return (
             find_verdict(node, summaries, voter_sets, copies),
             find_verdict(node, digests, voter_sets, copies),
         )
+
+    def _collect_hashes(self) -> tuple[Hashes, Hashes]:
+        """Return the summaries and the digests of all nodes."""
+        node = self._node.config.node
+        summaries, digests = {node: self._summaries}, {node: self._digests.by_index}
+        for peer, (report, _) in self._reports.items():
+            summaries[peer], digests[peer] = report.summaries, report.digests
+        return summaries, digests
 
     def _compare(self) -> None:
         self._has_news = False
@@ -185,10 +205,36 @@ class StateComparison:
             self._digests.cancel_request()
             self._forget_hashes()
             self.on_divergence(verdict)
-        elif verdicts[1].is_confirmed:
-            self._confirm_copy()
-        disputes = [] if verdict else [each for each in verdicts if each.is_disputed]
-        self._update_dispute(disputes)
+        else:
+            if verdicts[1].is_confirmed:
+                self._confirm_copy()
+            self._track_differences(verdicts)
+            self._settle(*verdicts)
+        self._update_dispute()
+
+    def _track_differences(self, verdicts: tuple[StateVerdict, StateVerdict]) -> None:
+        node, members = self._node.config.node, self._node.raft.membership.members
+        for kind, hashes in enumerate(self._collect_hashes()):
+            found = track_differences(self._differences[kind], node, hashes, verdicts[kind])
+            self._differences[kind] = {peer: at for peer, at in found.items() if peer in members}
+
+    def _settle(self, summaries: StateVerdict, digests: StateVerdict) -> None:
+        """Compare digests if that can confirm a copy, or a dispute whose digests are gone.
+
+        Otherwise, both would have to wait for the next scrub.
+        """
+        tick = self._node.raft.tick_count
+        can_confirm = self._node.store.identity.has_unconfirmed_copy and summaries.is_confirmed
+        lacking = (self._differences[1].keys() & self._reports.keys()) - digests.differing
+        if self.is_running:
+            self._settle_tick = tick + self._pause_ticks
+        elif digests.is_disputed and not lacking:
+            pass  # further digests would only repeat this verdict
+        elif not (self._node.store.identity.has_unconfirmed_copy or self._differences[1]):
+            self._pause_ticks = _MIN_PAUSE_TICKS
+        elif (can_confirm or lacking) and tick >= self._settle_tick:
+            self._pause_ticks = min(2 * self._pause_ticks, _MAX_PAUSE_TICKS)
+            self._digests.request()
 
     def _confirm_copy(self) -> None:
         node = self._node
@@ -196,7 +242,8 @@ class StateComparison:
         if node.store.identity.has_unconfirmed_copy and not node.raft.is_installing:
             node.store.update_identity(lambda: None, has_unconfirmed_copy=False)
 
-    def _update_dispute(self, disputes: list[StateVerdict]) -> None:
+    def _update_dispute(self) -> None:
+        disputes = self._differences[1] | self._differences[0]
         tick, was_disputed = self._node.raft.tick_count, bool(self.disputed)
         is_waiting = any(report.is_hashing for report, _ in self._reports.values())
         if not disputes or (is_waiting and not was_disputed):
@@ -206,10 +253,10 @@ class StateComparison:
             if was_disputed:
                 self._node.note("the state is no longer disputed")
             return
-        self.disputed = frozenset().union(*(each.differing for each in disputes))
+        self.disputed = frozenset(disputes)
         if not was_disputed:
             text = (
-                f"the state at entry {disputes[0].at_index} differs between nodes "
+                f"the state at entry {max(disputes.values())} differs between nodes "
                 f"{format_nodes({self._node.config.node, *self.disputed})}, and no majority "
                 "agrees. Nothing is discarded (see `raftd docs repairs states`)"
             )

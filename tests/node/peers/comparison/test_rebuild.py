@@ -269,6 +269,99 @@ def test_copy_of_a_wrong_leader_does_not_outvote_the_correct_node(changed):
     assert not cluster[lagging].store.identity.has_unconfirmed_copy
 
 
+def copy_leader_while_a_node_is_down():
+    """Return a cluster, its leader, a node with the leader's snapshot, and a node that is down."""
+    limits = Limits(segment_bytes=1_000, snapshot_min_bytes=2_000, snapshot_factor=0)
+    cluster = filled(limits=limits)
+    leader, copy = cluster.leader, follower(cluster)
+    cluster.crash(copy)
+    client = Client(cluster, leader)
+    for _ in range(40):
+        client.put(bytes(400))
+        cluster.run(20)
+    cluster.run(1_000)
+    cluster.start(copy)
+    assert cluster.run(3_000, lambda: cluster[copy].store.identity.has_unconfirmed_copy)
+    cluster.crash(other := 6 - leader - copy)
+    cluster.run(15_000)
+    assert cluster.leader == leader
+    assert cluster[copy].store.identity.has_unconfirmed_copy
+    return cluster, leader, copy, other
+
+
+def test_node_that_differs_from_its_copy_and_from_the_third_node_is_rebuilt():
+    cluster, leader, _, other = copy_leader_while_a_node_is_down()
+    skip_id(cluster, leader)
+    cluster.start(other)
+    assert cluster.run(5_000, lambda: cluster[leader].rebuild.count > 0)
+    assert_rebuilt(cluster, leader)
+
+
+def test_copy_is_confirmed_when_the_third_node_returns():
+    cluster, _, copy, other = copy_leader_while_a_node_is_down()
+    cluster.start(other)
+    assert cluster.run(5_000, lambda: not cluster[copy].store.identity.has_unconfirmed_copy)
+    diverge(cluster, other)
+    assert_rebuilt(cluster, other)
+
+
+def dispute_a_body():
+    """Return a cluster of two nodes whose digests differ, its leader, and the other node."""
+    cluster = filled(2)
+    leader, node = cluster.leader, follower(cluster)
+    change_body(cluster, node)
+    assert scrub(cluster, leader) == ["disputed"]
+    cluster.run(4_000)
+    assert cluster[leader].comparison.disputed == {node}
+    return cluster, leader, node
+
+
+def test_dispute_outlasts_the_digests_that_a_node_misses():
+    cluster, leader, node = dispute_a_body()
+    cluster[node].store.snapshots.is_writing = True
+    cluster[leader].scrub.start()
+    assert not cluster.run(60_000, lambda: not cluster[leader].comparison.disputed)
+    assert cluster[node].comparison.disputed == {leader}
+
+
+def test_dispute_lasts_while_a_node_is_down_and_ends_when_its_restart_has_repaired_it():
+    cluster, leader, node = dispute_a_body()
+    cluster.crash(node)
+    cluster.run(10_000)
+    assert cluster[leader].comparison.disputed == {node}
+    cluster.start(node)
+    assert cluster.run(20_000, lambda: not cluster[leader].comparison.disputed)
+
+
+def test_lasting_dispute_causes_no_further_digests():
+    cluster, leader, _ = dispute_a_body()
+    index = cluster[leader].raft.log.last_index
+    cluster.run(30_000)
+    assert cluster[leader].raft.log.last_index == index
+
+
+def test_rebuild_without_hard_links_waits_for_space_and_does_not_fill_the_disk(monkeypatch):
+    def fail(path, to):
+        raise OSError(errno.EPERM, "operation not permitted")
+
+    lines = []
+    cluster = filled(log=lines.append)
+    node = follower(cluster)
+    disk = cluster.disks[node]
+    monkeypatch.setattr(disk, "link", fail)
+    with monkeypatch.context() as patch:
+        free = disk.free
+        patch.setattr(disk, "free", lambda path: 100 if "copy" in path else free(path))
+        diverge(cluster, node)
+        cluster.run(5_000)
+    assert any("cannot be linked" in line and "1 MiB" in line for line in lines)
+    assert not disk.names(f"data/{node}/copy.part/snap")
+    assert_rebuilt(cluster, node)
+    disk, (copy,) = disk.after_power_loss(), list_copies(cluster, node)
+    (name,) = disk.names(f"{copy}/snap")
+    assert load(SnapshotReader(disk, f"{copy}/snap/{name}").pieces()).last_id == len(JOBS) + 1
+
+
 def test_rebuilt_node_counts_again_without_a_scrub():
     cluster = filled()
     for node in (1, 2, 3):

@@ -10,7 +10,7 @@ THREE = [(1, 2, 3)]
 
 
 def conclude(hashes, voter_sets=THREE):
-    verdict = find_verdict(1, hashes, voter_sets)
+    verdict = find_verdict(1, hashes, voter_sets, {})
     assert not (verdict.has_diverged and verdict.is_disputed)
     return "diverged" if verdict.has_diverged else "disputed" if verdict.is_disputed else "fine"
 
@@ -48,11 +48,30 @@ def test_only_a_majority_of_the_voters_decides(letters, voter_sets, expected):
         ("a-a", [(1, 3)], False, True),
     ],
 )
-def test_unconfirmed_copy_outvotes_no_voter(letters, voter_sets, is_disputed, is_confirmed):
+def test_copy_from_an_unknown_source_outvotes_no_voter(
+    letters, voter_sets, is_disputed, is_confirmed
+):
     hashes = {node: {7: text.encode()} for node, text in enumerate(letters, 1) if text != "-"}
-    verdict = find_verdict(1, hashes, voter_sets, copies={3})
+    verdict = find_verdict(1, hashes, voter_sets, copies={3: 0})
     assert (verdict.is_disputed, verdict.is_confirmed) == (is_disputed, is_confirmed)
     assert not verdict.has_diverged
+
+
+@pytest.mark.parametrize(
+    ("letters", "copies", "has_diverged"),
+    [
+        ("abb", {3: 1}, True),
+        ("abb", {3: 2}, False),
+        ("abb", {2: 1, 3: 1}, False),  # writing or reading the snapshot may have failed alike
+        ("abb", {3: 1, 1: 2}, False),  # the state of node 3 stems from node 2
+        ("abbb-", {3: 5}, False),  # node 5 may have been wrong, too
+        ("abbba", {3: 1, 4: 5}, True),
+    ],
+)
+def test_copy_counts_only_against_its_source(letters, copies, has_diverged):
+    hashes = {node: {7: text.encode()} for node, text in enumerate(letters, 1) if text != "-"}
+    verdict = find_verdict(1, hashes, [range(1, len(letters) + 1)], copies)
+    assert (verdict.has_diverged, verdict.is_disputed) == (has_diverged, not has_diverged)
 
 
 def test_hashes_at_different_entries_are_not_compared():

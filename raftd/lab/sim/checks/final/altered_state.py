@@ -19,21 +19,21 @@ from raftd.raft.quorum import has_majority
 _SUMMARY_TIMEOUT_MS = 5_000
 _TIMEOUT_MS = 120_000
 _PUT_INTERVAL_MS = 200
-_CONFIRMATION_ROUNDS = 2
 
 
 def check_altered_state(sim: Simulation, nodes: list[int]) -> None:
     """Alter one of `nodes`, which are the running members. Raises Violation."""
     if len(nodes) < 2 or not all(is_comparable(sim.running[node].node.machine) for node in nodes):
         return
-    # A node with an unconfirmed snapshot would not count. Without enough nodes, it remains so.
     _wait_until_equal(sim, nodes)
-    for _ in range(_CONFIRMATION_ROUNDS):
-        if copies := _find_copies(sim, nodes):
-            _keep_scrubbing(sim.running[min(copies)])
-            sim.run_for(_SUMMARY_TIMEOUT_MS)
-    _wait_until_equal(sim, nodes)
-    if _find_copies(sim, nodes):
+    if all(set(voters) <= set(nodes) for voters in sim.checks.voter_sets):
+        sim.wait(
+            _TIMEOUT_MS,
+            lambda: not _find_copies(sim, nodes),
+            lambda: f"I58: the snapshots of nodes {_find_copies(sim, nodes)} are never confirmed",
+        )
+        _wait_until_equal(sim, nodes)
+    if _find_copies(sim, nodes):  # such a node outvotes only its source
         return
     random = Random(f"altered state {sim.options.seed}")
     node = (random.random() < 0.4 and sim.leader()) or random.choice(nodes)
