@@ -37,6 +37,7 @@ from raftd.jobs.workflows.tables import Workflows
 from raftd.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.schema import replies as r
 from raftd.schema.commands import LowMemory, Settings
+from raftd.schema.levels import CAUSES_LEVEL
 from raftd.schema.operations import AttemptReport
 
 DEFAULT_TUBE = "default"
@@ -225,16 +226,20 @@ class Queue:
         """Whether the state still has items in the form of an earlier feature level."""
         return self.space.swept_id is not None or bool(self.values.unconverted)
 
-    def has_memory_for_tubes(self, count: int) -> bool:
-        """Return whether `count` more tubes can be declared, watched or given a policy."""
+    def find_tube_rejection(self, count: int) -> r.OutOfMemory | None:
+        """Return the rejection if `count` more tubes cannot be declared, watched or configured."""
         space = self.space
+        if count and self.is_memory_low and len(self.tubes) + count > self.low_memory.max_tubes:
+            return self.reject_for_lack_of("memory")
         if count and self.is_disk_space_low and space.disk_limit_bytes:
             max_bytes = space.max_disk_bytes + space.disk_minimum_bytes
             if self.usage.disk_bytes + count * sizes.TUBE > max_bytes:
-                return False
-        return not (count and self.is_memory_low) or (
-            len(self.tubes) + count <= self.low_memory.max_tubes
-        )
+                return self.reject_for_lack_of("disk")
+        return None
+
+    def reject_for_lack_of(self, resource: r.Resource) -> r.OutOfMemory:
+        """Return the reply to a request that needs more of `resource` than is available."""
+        return r.OutOfMemory(resource if self.level >= CAUSES_LEVEL else None)
 
     def select_costs(self) -> None:
         """Select the costs for the current feature level."""

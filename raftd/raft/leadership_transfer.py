@@ -118,21 +118,22 @@ class Leadership:
         """Whether the active nodes with enough disk space form a quorum.
 
         The value is None if too few nodes are active, or if this leader was just elected and the
-        replies that may still arrive could complete that quorum.
+        replies that may still arrive could complete that quorum. Only a node's own report means
+        that it is low on space.
         """
         raft, followers = self._raft, self._replication.progress
-        active = {peer for peer in followers if self._replication.is_active(peer)} | {raft.node}
-        # A follower that is receiving a snapshot cannot acknowledge new entries.
-        unavailable = {
+        low = {peer for peer, progress in followers.items() if progress.is_low_on_disk}
+        if raft.is_low_on_disk:
+            low.add(raft.node)
+        # A follower that is receiving a snapshot stores no new entries, so its space is of no use.
+        active = {raft.node} | {
             peer
             for peer, progress in followers.items()
-            if progress.is_low_on_disk or progress.transfer is not None
+            if self._replication.is_active(peer) and (progress.transfer is None or peer in low)
         }
-        if raft.is_low_on_disk:
-            unavailable.add(raft.node)
         voter_sets = raft.membership.voter_sets
-        if has_majority(voter_sets, active - unavailable):
+        if has_majority(voter_sets, active - low):
             return True
-        if self.is_new and has_majority(voter_sets, raft.voters - (active & unavailable)):
+        if self.is_new and has_majority(voter_sets, raft.voters - (active & low)):
             return None
         return False if has_majority(voter_sets, active) else None

@@ -15,6 +15,8 @@ from raftd.schema.users import AccessProblem
 
 PolicyProblem = Literal["conflict", "circle", "too-many"]
 ScheduleProblem = Literal["conflict", "too-many"]
+#: The cause of a rejection. "gateway" is a node's buffer for uncommitted commands.
+Resource = Literal["memory", "disk", "gateway"]
 
 #: Why a worker must stop working on a job.
 StopReason = Literal["cancelled", "time_limit"]
@@ -99,12 +101,14 @@ class JobTooBig(_Reply, frozen=True, tag=15):
     pass
 
 
-class OutOfMemory(_Reply, frozen=True, tag=16):
-    """The command was not applied; try again later.
+class OutOfMemory(_Reply, frozen=True, tag=16, omit_defaults=True):
+    """The command was not applied for lack of a `resource`; try again later.
 
-    Too many commands are pending in the gateway, the disks are nearly full, or the session's watch
-    list is full.
+    The resource is None if a session's watch list is full, and in the replies of the state machine
+    below `CAUSES_LEVEL`.
     """
+
+    resource: Annotated[Resource | None, Since(11)] = None
 
 
 class Declared(_Reply, frozen=True, tag=17):

@@ -101,7 +101,10 @@ def test_jobs_are_returned_while_puts_are_rejected(shortage):
     id = queue.put()
     queue.take()
     queue.entry(shortage)
-    assert queue.do(*[c.Put(1, 0, 0, 60_000, bytes(1_000))] * 100)[-1] == (1, r.OutOfMemory())
+    assert queue.do(*[c.Put(1, 0, 0, 60_000, bytes(1_000))] * 100)[-1][1].resource in (
+        "memory",
+        "disk",
+    )
     assert end(queue)[-1] == (OPERATOR, r.Ended())
     assert queue.where(id) == ("mail", "ready")
 

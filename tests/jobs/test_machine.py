@@ -468,7 +468,7 @@ def test_a_rejected_put_does_not_use_its_key():
     too_big = b"x" * (queue.machine.settings.max_job_size + 1)
     assert queue.do(many(b"small", too_big, key="k")) == [(1, r.JobTooBig())]
     queue.entry(c.DiskSpace(True))
-    assert queue.do(many(b"small", key="k")) == [(1, r.OutOfMemory())]
+    assert queue.do(many(b"small", key="k")) == [(1, r.OutOfMemory("disk"))]
     queue.entry(c.DiskSpace(False))
     assert queue.do(many(b"small", key="k")) == [(1, r.InsertedMany(1, 1, False))]
 

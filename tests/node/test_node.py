@@ -325,7 +325,7 @@ def test_puts_after_waiting_reserve_count_towards_memory_limit():
     client.reserve(None)
     for _ in range(10):
         client.put(bytes(1_000))
-    assert cluster[1].gateway.rejects(c.Put(1, 0, 0, 1_000, b""))
+    assert cluster[1].gateway.find_rejection(c.Put(1, 0, 0, 1_000, b"")).resource == "gateway"
     other.put(b"x")
     cluster.run(200)
     kinds = [type(reply) for reply in client.results]

@@ -95,6 +95,11 @@ def test_rejection_names_the_nodes_whose_disks_are_low():
     assert cause in reject_over_http(cluster)
 
 
+def test_rejection_keeps_its_cause_after_the_shortage_has_ended():
+    cause = started()[1].explain_rejection(r.OutOfMemory("disk"))
+    assert (cause.resource, cause.text[:34]) == ("disk", "too few nodes have free disk space")
+
+
 def test_rejection_names_a_full_gateway():
     cluster = SimCluster(3, limits=Limits(gateway_bytes=500))
     cluster.start()
@@ -114,6 +119,7 @@ def test_rejected_run_of_a_schedule_names_the_memory():
     cause = "node 1 has reached its memory limit"
     assert cause in str(reject(connect(listeners), o.RunSchedule("hourly")))
     assert cause in http.request("POST", "/v1/schedules/hourly/run")[1]["detail"]
+    assert connect(listeners, level=9).submit(o.RunSchedule("hourly")) == [(1, r.TubeFull())]
 
 
 def test_full_queue_returns_the_job_that_has_a_unique_key():

@@ -14,6 +14,7 @@ from raftd.client.results import ScheduleInfo
 from raftd.limits import MAX_SCHEDULES
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import CAUSES_LEVEL
 from raftd.wire import client as w
 from raftd.wire.schedule_document import ScheduleDocument, to_plan
 from raftd.wire.schedule_document import parse_document as parse_schedule
@@ -53,8 +54,8 @@ def _reject(name: str, reply: object) -> None:
             raise Refused(f"cannot create schedule {name!r}: limit of {MAX_SCHEDULES:,} reached")
         case r.TubeFull():
             raise TubeFull(
-                f"no job was put: the tube of schedule {name!r} is full, or the cluster is low on "
-                "memory or disk space"
+                f"no job was put: the tube of schedule {name!r} is full, or a cluster below "
+                f"feature level {CAUSES_LEVEL} is low on memory or disk space"
             )
 
 

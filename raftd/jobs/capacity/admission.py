@@ -139,14 +139,15 @@ def _check_space(queue: Queue, cost: Cost, is_started: bool, is_trial: bool) -> 
     if needs_memory and memory_bytes > space.limit_bytes:
         return r.JobTooBig()  # it would not even fit in an empty queue
     if is_started:
-        is_rejected = (
-            needs_memory and usage.stored_bytes + memory_bytes > space.max_stored_bytes
-        ) or (needs_disk and usage.disk_bytes + disk_bytes > space.max_disk_bytes)
-        space.is_exhausted |= is_rejected and not is_trial
+        lacks_memory = needs_memory and usage.stored_bytes + memory_bytes > space.max_stored_bytes
+        lacks_disk = needs_disk and usage.disk_bytes + disk_bytes > space.max_disk_bytes
+        space.is_exhausted |= (lacks_memory or lacks_disk) and not is_trial
     else:
         lacks_memory = needs_memory and (
             queue.low_memory.is_low or usage.queue_bytes + memory_bytes > space.limit_bytes
         )
+        lacks_disk = needs_disk
         usage.has_rejected |= lacks_memory and not is_trial
-        is_rejected = lacks_memory or needs_disk
-    return r.OutOfMemory() if is_rejected else None
+    if lacks_memory or lacks_disk:
+        return queue.reject_for_lack_of("memory" if lacks_memory else "disk")
+    return None

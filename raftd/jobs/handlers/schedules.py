@@ -24,6 +24,7 @@ from raftd.schema import replies as r
 from raftd.schema.commands import Tick
 from raftd.schema.levels import (
     ADMISSION_LEVEL,
+    CAUSES_LEVEL,
     QUOTA_CHARGES_LEVEL,
     SCHEDULE_UPDATE_LEVEL,
     SCHEDULES_LEVEL,
@@ -162,8 +163,8 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
         if is_rejected:
             return r.TubeFull()
     elif rejection := _put(queue, schedule, payer):
-        # Released clients expect no other rejections here.
-        return rejection if type(rejection) is r.OverQuota else r.TubeFull()
+        states_cause = queue.level >= CAUSES_LEVEL or type(rejection) is r.OverQuota
+        return rejection if states_cause else r.TubeFull()
     audit.record(queue, session, "run-schedule", operation.name)
     reply = r.InsertedMany(schedule.last_job, 1, False)
     if queue.level >= SCHEDULE_UPDATE_LEVEL and _would_overlap(queue, schedule.plan, previous_id):

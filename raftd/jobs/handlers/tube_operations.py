@@ -35,7 +35,7 @@ def pause(queue: Queue, session: AnySession, pause: o.Pause | c.PauseTube) -> r.
         resume(queue, tube)
         return r.Paused()
     _set_pause(queue, tube, pause.pause_ms)
-    if type(pause) is o.Pause and queue.level >= PAUSES_LEVEL and queue.has_memory_for_tubes(1):
+    if type(pause) is o.Pause and queue.level >= PAUSES_LEVEL and not queue.find_tube_rejection(1):
         _keep_paused_tube(queue, session, tube)
     return r.Paused()
 
@@ -71,8 +71,8 @@ def declare(
 ) -> r.Declared | r.OverQuota | r.TooMany | r.OutOfMemory:
     name, access = declare.tube, queue.access
     is_new = name not in queue.declarations
-    if not queue.has_memory_for_tubes(is_new):
-        return r.OutOfMemory()
+    if rejection := queue.find_tube_rejection(is_new):
+        return rejection
     is_temporary = declare.temporary if is_new else queue.tubes[name].is_temporary
     client = session if isinstance(session, ClientSession) and is_temporary else None
     if client and name not in client.declared and len(client.declared) >= MAX_SESSION_TUBES:
@@ -129,8 +129,8 @@ def set_policies(
         change.policy is not None and change.tube not in queue.policies.tubes
         for change in operation.changes
     )
-    if not queue.has_memory_for_tubes(added):
-        return r.OutOfMemory()
+    if rejection := queue.find_tube_rejection(added):
+        return rejection
     reply = policy_changes.apply_changes(queue, operation.changes)
     if type(reply) is r.PoliciesSet:
         for change in operation.changes:

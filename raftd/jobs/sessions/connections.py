@@ -64,7 +64,7 @@ def use(queue: Queue, session: ConnectionSession, use: c.Use) -> r.Using:
 def watch(queue: Queue, session: ConnectionSession, watch: c.Watch) -> r.Watching | r.OutOfMemory:
     if watch.tube not in session.watched:
         is_new = watch.tube not in queue.tubes
-        if len(session.watched) >= MAX_WATCHED_TUBES or not queue.has_memory_for_tubes(is_new):
+        if len(session.watched) >= MAX_WATCHED_TUBES or queue.find_tube_rejection(is_new):
             return r.OutOfMemory()
         tube = session.watched[watch.tube] = queue.tube(watch.tube)
         if session.permitted_tubes is not None:

@@ -48,6 +48,7 @@ from raftd.schema.commands import (
     encode_payload,
 )
 from raftd.schema.levels import FEATURE_LEVEL, downgrade
+from raftd.schema.replies import OutOfMemory
 from raftd.wire.peer import Forward, ForwardRefused
 
 #: Delay before refused batches are resent. It doubles with each refusal until a batch is applied,
@@ -98,9 +99,9 @@ class Gateway:
         self.sessions: dict[int, CommandQueue] = {}
         #: Total size of the commands awaiting a reply.
         self.pending_bytes = 0
-        #: While producers are rejected: a function that recognizes their puts, given the session's
+        #: While producers are rejected: a function that rejects their puts, given the session's
         #: number. The state machine would reject them too, but after they have taken log space.
-        self.rejects_early: Callable[[int, object], bool] | None = None
+        self.rejects_early: Callable[[int, object], OutOfMemory | None] | None = None
         #: Time from the creation of a batch until it is applied here, in seconds.
         self.commit_s = Histogram(LATENCIES)
         #: Number of commands in a batch.
@@ -181,21 +182,21 @@ class Gateway:
         """Whether the commands that await a reply leave no room for puts."""
         return self.pending_bytes >= self._limits.gateway_bytes
 
-    def rejects(self, command: Command) -> bool:
-        """Return whether `command` is a put that must be rejected for lack of memory or disk space.
+    def find_rejection(self, command: Command) -> OutOfMemory | None:
+        """Return the reply to `command` if it is a put for which memory or disk space is lacking.
 
         A put with an idempotency key is rejected only if the gateway is full: it may be a retry of
         a put that already succeeded. Only the state machine can determine that.
         """
         if self.rejects_early is None and self.pending_bytes < self._limits.gateway_bytes:
-            return False
+            return None
         put = getattr(command, "what", command)
         if not isinstance(put, Put | PutRun | PutMany | PutUnique | operations.Put):
-            return False
+            return None
         if self.rejects_early is None or self.is_full:
-            return True
+            return OutOfMemory("gateway")
         has_key = not isinstance(put, Put | PutRun) and bool(put.key)
-        return not has_key and self.rejects_early(command.session, put)
+        return None if has_key else self.rejects_early(command.session, put)
 
     # -- sessions -----------------------------------------------------------------------------
 

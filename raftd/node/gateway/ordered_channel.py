@@ -38,7 +38,7 @@ from raftd.schema.commands import (
     Watch,
     encode_payload,
 )
-from raftd.schema.replies import Jobs, NotFound, OutOfMemory, Reply, Reserved, TimedOut, Watching
+from raftd.schema.replies import Jobs, NotFound, Reply, Reserved, TimedOut, Watching
 from raftd.schema.users import Login
 
 #: Called with a reply or the result of a read, and the log index it belongs to.
@@ -121,7 +121,7 @@ class SessionOwner(Protocol):
     @property
     def sessions(self) -> Mapping[int, object]: ...
 
-    def rejects(self, command: Command) -> bool: ...
+    def find_rejection(self, command: Command) -> OutOfMemory | None: ...
 
     def try_consume_reply_budget(self, session: OrderedChannel, steps: int) -> bool: ...
 
@@ -282,8 +282,8 @@ class OrderedChannel(CommandQueue):
         """
         if self.state is _CLOSED:
             return
-        if self._gateway.rejects(command):
-            self.local(OutOfMemory, done)
+        if rejection := self._gateway.find_rejection(command):
+            self.local(lambda: rejection, done)
             return
         if self.state is _NEW:
             self._advance(ChannelState.USED)

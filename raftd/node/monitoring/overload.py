@@ -16,9 +16,8 @@ from raftd.node.peers.rollback_detection import Positions
 from raftd.node.state import NodeState
 from raftd.raft.membership import format_nodes
 from raftd.schema.levels import ADMISSION_LEVEL, MEMORY_LIMIT_LEVEL
-from raftd.schema.operations import RunSchedule
-from raftd.schema.replies import OutOfMemory, TubeFull
-from raftd.wire.client import NoSpace, Resource
+from raftd.schema.replies import OutOfMemory, Resource
+from raftd.wire.client import NoSpace
 
 _MANUAL = "see `raftd docs sizing limits`"
 _REMEDIES: dict[Resource, str] = {
@@ -92,23 +91,25 @@ class OverloadMonitor:
             problem += f": it is low on node{'s' * (len(nodes) > 1)} {format_nodes(nodes)}"
         return Shortage("disk", nodes, problem)
 
-    def explain_rejection(
-        self, operation: object, reply: object, is_gateway_full: bool
-    ) -> NoSpace | None:
-        """Return the cause of a reply that has just arrived, if it is a lack of space."""
-        number, space = self._node.config.node, self._node.machine.space
-        shortages = self.find().shortages
-        # The state machine reports each rejection of a schedule's job as a full tube.
-        is_rejected_run = isinstance(operation, RunSchedule) and isinstance(reply, TubeFull)
-        if not (isinstance(reply, OutOfMemory) or (is_rejected_run and shortages)):
-            return None
-        if is_gateway_full:
-            problem = f"the buffer of node {number} for uncommitted commands is full"
-            shortages = [Shortage("gateway", (number,), problem)]
-        elif not shortages:  # a large request is rejected before small ones are
-            problem = f"the request does not fit in the free memory of node {space.limit_node}"
-            shortages = [Shortage("memory", (space.limit_node,), problem)]
-        return NoSpace(shortages[0].resource, shortages[0].nodes, "; ".join(map(str, shortages)))
+    def explain_rejection(self, reply: OutOfMemory) -> NoSpace:
+        """Describe the cause of a reply, followed by any other current shortage."""
+        current = {shortage.resource: shortage for shortage in self.find().shortages}
+        # Below `CAUSES_LEVEL`, only the current restrictions indicate the cause.
+        resource = reply.resource or next(iter(current), "memory")
+        cause = current.pop(resource, None) or self._describe_rejection(resource)
+        return NoSpace(resource, cause.nodes, "; ".join(map(str, [cause, *current.values()])))
+
+    def _describe_rejection(self, resource: Resource) -> Shortage:
+        """Describe a rejection for lack of a resource that does not restrict all producers now."""
+        if resource == "disk":
+            return self._lack_disk()
+        if resource == "gateway":
+            node = self._node.config.node
+            problem = f"the buffer of node {node} for uncommitted commands is full"
+        else:  # a large request is rejected before small ones are
+            node = self._node.machine.space.limit_node
+            problem = f"the request does not fit in the free memory of node {node}"
+        return Shortage(resource, (node,), problem)
 
     def poll(self) -> None:
         """Compare this node's memory use with its limit. Call this several times per second."""
@@ -141,7 +142,7 @@ class OverloadMonitor:
     def _apply(self) -> None:
         old, new = self._applied, self.find()
         self._applied = new
-        self._node.gateway.rejects_early = self._is_from_producer if new.rejects_producers else None
+        self._node.gateway.rejects_early = self._reject_producer if new.rejects_producers else None
         for before, after, name in (
             (old.memory, new.memory, "memory"),
             (old.disk, new.disk, "disk space"),
@@ -158,11 +159,13 @@ class OverloadMonitor:
             )
             self._node.note(text, is_warning=True)
 
-    def _is_from_producer(self, number: int, put: object) -> bool:
+    def _reject_producer(self, number: int, put: object) -> OutOfMemory | None:
         machine = self._node.machine
         row = machine.gateways.get(self._node.config.node)
         session = None if row is None else row.sessions.get(number) or row.attached.get(number)
-        return admission.is_from_producer(machine, session, put)
+        if not admission.is_from_producer(machine, session, put):
+            return None
+        return OutOfMemory("memory" if self._applied.memory else "disk")
 
 
 def _lack_memory(node: int, limit_bytes: int) -> Shortage:

@@ -16,8 +16,14 @@ from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.node import Node
 from raftd.schema.fallback import to_commands
 from raftd.schema.levels import FEATURE_LEVEL, required_level
-from raftd.schema.operations import ConnectionOperation, Delete, JobsOperation, Put, SetSchedule
-from raftd.schema.replies import JobTooBig, OutOfMemory, TubeFull
+from raftd.schema.operations import (
+    ConnectionOperation,
+    Delete,
+    JobsOperation,
+    RunSchedule,
+    SetSchedule,
+)
+from raftd.schema.replies import JobTooBig, OutOfMemory
 from raftd.schema.users import Right
 from raftd.server.context import ServerContext
 from raftd.server.native.reads import describe_job, select_page
@@ -104,13 +110,10 @@ class QueueApi:
         if (level := self._node.machine.level) < FEATURE_LEVEL:
             await self._require(required_level(to_commands(0, operation, level)))
         with Exchange(self._node, self._clock, request.call, pool=self._pool) as exchange:
-            is_gateway_full = isinstance(operation, Put) and self._node.gateway.is_full
             reply = await exchange.perform(operation)
-        if isinstance(reply, OutOfMemory | TubeFull) and (
-            cause := self._node.explain_rejection(operation, reply, is_gateway_full)
-        ):
-            detail = f"The request was rejected: {cause.text}."
-            if isinstance(reply, TubeFull):  # the released type for a schedule's job
+        if isinstance(reply, OutOfMemory):
+            detail = f"The request was rejected: {self._node.explain_rejection(reply).text}."
+            if isinstance(operation, RunSchedule):  # the released type for a schedule's job
                 raise Rejected("tube-full", detail, RETRY_SOON)
             raise Rejected("overloaded", detail)
         if isinstance(reply, JobTooBig) and isinstance(operation, Delete | SetSchedule):

@@ -136,7 +136,12 @@ class ScheduleApi(QueueApi):
             raise Rejected("no-schedule")
         return _schedule_view(self._node.machine, schedule)
 
-    @route("POST", "/v1/schedules/{name}/run", status=201, problems=("tube-full", *_PROBLEMS))
+    @route(
+        "POST",
+        "/v1/schedules/{name}/run",
+        status=201,
+        problems=("tube-full", "job-too-large", *_PROBLEMS),
+    )
     async def _run_schedule(self, request: RoutedRequest) -> s.Stored:
         """Put a schedule's job now."""
         reply = await self._submit(request, operations.RunSchedule(request.parts["name"]))
@@ -148,6 +153,8 @@ class ScheduleApi(QueueApi):
         match reply:
             case r.NotFound():
                 raise Rejected("no-schedule")
+            case r.JobTooBig():
+                raise Rejected("job-too-large")
             case r.TubeFull():
                 raise Rejected("tube-full", headers=RETRY_SOON)
             case r.ScheduleRefused(reason="conflict", version=version):

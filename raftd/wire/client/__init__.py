@@ -79,7 +79,6 @@ from raftd.wire.client.session import (
 from raftd.wire.client.status import (
     Holder,
     NoSpace,
-    Resource,
     ScrubRequest,
     ScrubStatus,
     SnapshotFailures,
@@ -178,7 +177,6 @@ __all__ = [
     "Read",
     "RemoveMemberRequest",
     "Request",
-    "Resource",
     "ResultFound",
     "ResultRequest",
     "ScheduleInfo",

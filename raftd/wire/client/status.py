@@ -7,17 +7,15 @@ from typing import Annotated, Literal
 import msgspec
 
 from raftd.schema.levels import Since
-from raftd.schema.replies import OutOfMemory
+from raftd.schema.replies import OutOfMemory, Resource
 from raftd.wire.client.base import BaseMessage, BaseRequest
 
 #: How a node's state compares with those of the other members (`node/peers/comparison`).
 Agreement = Literal["agrees", "diverged", "disputed", "not compared"]
-#: The cause of a rejection. "gateway" is a node's buffer for uncommitted commands.
-Resource = Literal["memory", "disk", "gateway"]
 
 
 class NoSpace(OutOfMemory, frozen=True, tag=76):
-    """An `OutOfMemory` with its cause, which the client's node adds to the replicated reply.
+    """An `OutOfMemory` with the details that the client's node adds to the replicated reply.
 
     `nodes` lack the `resource`, as far as they are known. `text` has the problem and its remedy.
     """

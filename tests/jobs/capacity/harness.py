@@ -75,7 +75,7 @@ class Tenants(Secured):
     def fill(self, session=PRODUCER, **options):
         """Put jobs until one is rejected, and return their number."""
         for number in range(10_000):
-            if (reply := self.put(session=session, **options)) == r.OutOfMemory():
+            if type(reply := self.put(session=session, **options)) is r.OutOfMemory:
                 return number
             assert type(reply) is r.InsertedMany
         pytest.fail("no put was rejected")

@@ -81,7 +81,7 @@ ABANDON = {
 
 def put_reminders(queue):
     """Put delayed jobs until one is rejected, and return the share of the limit that jobs take."""
-    while queue.perform(o.Put("reminders", [REMINDER]), PRODUCER) != r.OutOfMemory():
+    while type(queue.perform(o.Put("reminders", [REMINDER]), PRODUCER)) is not r.OutOfMemory:
         pass
     return queue.machine.usage.job_bytes / LIMIT
 

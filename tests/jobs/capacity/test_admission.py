@@ -34,7 +34,7 @@ def test_successors_that_are_not_follow_ups_leave_the_allowance_to_running_tasks
     queue = Tenants()
     queue.fill()
     job, put = queue.reserve(), o.Put("other", [JOB] * 10, is_follow_up=False)
-    assert queue.perform(o.DeleteAndPut(job, [put])) == r.OutOfMemory()
+    assert queue.perform(o.DeleteAndPut(job, [put])) == r.OutOfMemory("memory")
     assert type(queue.perform(o.DeleteAndPut(job, [o.Put("other", put.jobs)]))) is r.InsertedMany
 
 
@@ -42,7 +42,7 @@ def test_successors_with_headers_stop_at_the_allowance():
     queue = Tenants()
     step = [o.Put("other", [JOB], headers=HEADERS)]
     for _ in range(queue.fill()):
-        if queue.perform(o.DeleteAndPut(queue.reserve(), step)) == r.OutOfMemory():
+        if queue.perform(o.DeleteAndPut(queue.reserve(), step)) == r.OutOfMemory("memory"):
             break
     assert 1.15 * LIMIT < queue.machine.usage.stored_bytes <= 19 / 16 * LIMIT
     assert estimate_bytes(queue.machine) <= 1.5 * LIMIT
@@ -139,14 +139,37 @@ def test_only_started_work_passes_a_limit(is_disk_low):
     queue.entry(c.DiskSpace(is_disk_low, is_disk_low * 20_000))
     queue.fill()
     queue.restart()
-    assert queue.put() == r.OutOfMemory()
-    assert queue.put(session=PRODUCER, is_follow_up=True) == r.OutOfMemory()
+    rejection = r.OutOfMemory("disk" if is_disk_low else "memory")
+    assert queue.put() == rejection
+    assert queue.put(session=PRODUCER, is_follow_up=True) == rejection
     assert type(queue.put(is_follow_up=True)) is r.InsertedMany
     queue.reserve()
     assert type(only(queue.do(c.Put(ANN, 0, 0, 1_000, b"next", "mail")))) is r.Inserted
-    assert queue.put(is_follow_up=False) == r.OutOfMemory()
+    assert queue.put(is_follow_up=False) == rejection
     assert 50 < queue.fill(ANN) < 170
     assert queue.machine.space.is_exhausted
+
+
+def test_started_work_that_lacks_disk_space_is_not_told_that_memory_is_low():
+    queue = Tenants()
+    queue.fill()
+    queue.entry(c.DiskSpace(True, 1_000))
+    queue.fill(ANN, is_follow_up=True)
+    assert queue.machine.is_memory_low
+    assert queue.put(is_follow_up=True) == r.OutOfMemory("disk")
+
+
+def test_new_tubes_and_runs_of_schedules_state_what_they_lack():
+    queue = Tenants()
+    queue.perform(o.SetSchedule("hourly", o.Plan("mail", JOB, every_ms=HOUR_MS)))
+    queue.entry(c.DiskLimit(1 << 20, 0))
+    queue.entry(c.DiskSpace(True, 1))
+    assert queue.perform(o.Declare("new")) == r.OutOfMemory("disk")
+    assert queue.perform(o.RunSchedule("hourly")) == r.OutOfMemory("disk")
+    queue.entry(c.DiskSpace(False, 0))
+    queue.do(c.SetPolicies(ROOT, [PolicyChange("mail", Policy(max_jobs=1))]))
+    queue.put()
+    assert queue.perform(o.RunSchedule("hourly")) == r.TubeFull()
 
 
 def test_a_queue_far_above_a_new_limit_has_the_whole_allowance():

@@ -296,7 +296,7 @@ def test_tubes_have_a_bound_while_disk_space_is_low():
     queue.entry(c.DiskLimit(1, 1_000))
     queue.entry(c.DiskSpace(True, 4_000))
     replies = [queue.perform(o.Declare(f"tube-{number}")) for number in range(10)]
-    assert replies.index(r.OutOfMemory()) == 5
+    assert replies.index(r.OutOfMemory("disk")) == 5
 
 
 def test_values_of_level_8_are_found_and_become_evictable():

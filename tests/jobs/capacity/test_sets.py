@@ -80,7 +80,7 @@ def test_the_user_who_holds_most_loses_a_set_although_another_has_a_larger_one()
 
 def test_small_chords_stop_producers_before_any_is_dropped():
     queue, chords = Tenants(), 0
-    while queue.put(session=PRODUCER) != r.OutOfMemory():
+    while type(queue.put(session=PRODUCER)) is not r.OutOfMemory:
         queue.put(session=PRODUCER)
         queue.put(session=PRODUCER)
         queue.perform(size(chords), PRODUCER)

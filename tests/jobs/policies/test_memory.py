@@ -287,7 +287,7 @@ def test_the_headers_of_schedules_are_counted():
     queue.plan()
     queue.do(*(c.Put(1, 0, 0, 1_000, b"", "mail") for _ in range(60)))
     reach_limit(queue)
-    assert queue.plan(headers=MANY_HEADERS) == r.OutOfMemory()
+    assert queue.plan(headers=MANY_HEADERS) == r.OutOfMemory("memory")
 
 
 def test_low_memory_rejects_puts_but_not_work():
@@ -297,8 +297,8 @@ def test_low_memory_rejects_puts_but_not_work():
     first, second = queue.put(), queue.put()
     reach_limit(queue)
     queue.restarted()
-    assert queue.do(c.Put(1, 0, 0, 1_000, b"")) == [(1, r.OutOfMemory())]
-    assert put(queue, count=1, key="key") == r.OutOfMemory()
+    assert queue.do(c.Put(1, 0, 0, 1_000, b"")) == [(1, r.OutOfMemory("memory"))]
+    assert put(queue, count=1, key="key") == r.OutOfMemory("memory")
     assert queue.tick(1_000, 2_000) == 0
     assert queue.take(count=2) == [(first, 0), (second, 0)]
     queue.fail(first)
@@ -327,8 +327,8 @@ def test_low_memory_bounds_tubes():
     queue.entry(c.MemoryLimit(20_000, 1))  # its allowance holds one tube
     assert queue.request(o.Declare("worker")) == r.Declared(True)
     assert queue.request(o.Declare("worker")) == r.Declared(False)
-    assert queue.request(o.Declare("other")) == r.OutOfMemory()
-    assert queue.set(other=Policy(3)) == r.OutOfMemory()
+    assert queue.request(o.Declare("other")) == r.OutOfMemory("memory")
+    assert queue.set(other=Policy(3)) == r.OutOfMemory("memory")
     assert type(queue.set(mail=Policy(4))) is r.PoliciesSet
     replies = queue.do(c.Watch(1, "other"), c.Watch(1, "mail"))
     assert replies == [(1, r.OutOfMemory()), (1, r.Watching(2))]
@@ -339,7 +339,7 @@ def test_low_memory_bounds_schedules():
     queue.plan()
     reach_limit(queue)
     larger = o.Plan("mail", o.NewJob(0, 0, 0, bytes(100)), every_ms=1_000)
-    assert queue.plan("other") == r.OutOfMemory()
-    assert queue.change(o.SetSchedule("daily", larger)) == r.OutOfMemory()
+    assert queue.plan("other") == r.OutOfMemory("memory")
+    assert queue.change(o.SetSchedule("daily", larger)) == r.OutOfMemory("memory")
     assert type(queue.plan()) is r.ScheduleSet
     assert type(queue.change(o.SetSchedule("daily", None))) is r.ScheduleSet

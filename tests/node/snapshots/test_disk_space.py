@@ -9,7 +9,7 @@ from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import Limits
 from raftd.node.snapshots import idle
 from raftd.raft.admin_results import DONE, AdminResult
-from raftd.raft.messages import EntryKind, Snapshot, TransferLeadership
+from raftd.raft.messages import EntryKind, InstallSnapshot, Snapshot, TransferLeadership
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -81,7 +81,7 @@ def test_put_after_disk_space_entry_in_log_is_rejected():
     assert not cluster[node].overload.rejects_producers
     client.put(b"too late")
     assert cluster.run(3_000, lambda: bool(client.results))
-    assert client.results == [r.OutOfMemory()]
+    assert client.results == [r.OutOfMemory("disk")]
     assert client.indices[0] > 0  # rejected by the state machine
     assert not cluster[cluster.leader].machine.jobs
 
@@ -406,7 +406,7 @@ def test_restarted_node_reports_low_disk_space_immediately():
     assert announced(cluster, cluster.leader, since) == []
 
 
-def test_follower_that_receives_snapshot_counts_as_low_on_disk_space():
+def test_follower_that_receives_a_snapshot_does_not_make_up_for_a_low_disk():
     cluster = started()
     leader = cluster.leader
     slow = follower(cluster)
@@ -419,6 +419,33 @@ def test_follower_that_receives_snapshot_counts_as_low_on_disk_space():
     assert cluster[leader].raft.leadership.has_space is False
     cluster.disks[leader].remove_limit()
     assert progress[other].transfer is None
+
+
+def test_puts_wait_while_the_only_other_node_receives_a_snapshot():
+    cluster = started(
+        limits=Limits(segment_bytes=1_000, snapshot_min_bytes=2_000, snapshot_factor=0)
+    )
+    leader, lagging = cluster.leader, follower(cluster)
+    cluster.crash(lagging)
+    client = Client(cluster, leader)
+    for _ in range(40):
+        client.put(bytes(400))
+        cluster.run(20)
+    since = cluster[leader].raft.log.last_index
+    cluster.network.count_copies = lambda sender, to, message: (
+        0 if isinstance(message, InstallSnapshot) else 1
+    )
+    cluster.start(lagging)
+    assert cluster.run(3_000, lambda: cluster[leader].raft.progress[lagging].transfer is not None)
+    cluster.crash(6 - leader - lagging)
+    cluster.run(3_000)
+    client.put(b"waits")
+    cluster.run(100)
+    assert not cluster.failures
+    assert (cluster.leader, announced(cluster, leader, since)) == (leader, [])
+    cluster.network.count_copies = None
+    assert cluster.run(10_000, lambda: len(client.results) == 41)
+    assert type(client.results[-1]) is r.Inserted
 
 
 def perform(cluster, client, operation):

@@ -172,6 +172,8 @@ class RunRecord:
         #: The node whose state has been changed by force, or 0, and the digests of its snapshots.
         self.altered_node = 0
         self.altered_digests: set[str] = set()
+        #: Whether any node has found that it lacks disk space, or has reported it for its memory.
+        self.has_lacked_space = False
         #: The content of each body in a file, by file number and offset.
         self.stored_bodies: dict[tuple[int, int], bytes] = {}
         #: The body files that a fault has damaged on any node. A transfer passes the damage on.

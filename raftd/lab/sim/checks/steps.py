@@ -8,6 +8,7 @@ from raftd.lab.sim.checks.leaders import check_leader
 from raftd.lab.sim.checks.logs import commit_advanced, log_changed
 from raftd.lab.sim.checks.records import (
     RunRecord,
+    Violation,
     require,
 )
 from raftd.lab.sim.environment.process import Process
@@ -49,8 +50,22 @@ def check_step(run: RunRecord, process: Process) -> None:
         node.acknowledged_index = durable_index
     if node.uncertain_entry is not None and not raft.uncertain:
         check_recovered_tail(run, process, node, *node.uncertain_entry)
+    if not run.has_lacked_space:
+        _check_cause_of_low_disk(run, process)
     if raft.is_leader:
         check_leader(run, process, record)
     elif record.leader_since is not None:
         record.leader_since = None
         record.matches.clear()
+
+
+def _check_cause_of_low_disk(run: RunRecord, process: Process) -> None:
+    """Check that the cluster is not low on disk space before any node is."""
+    raft = process.node.raft
+    if process.node.machine.is_disk_space_low:
+        raise Violation(
+            "I65: the cluster rejects puts for lack of disk space, but no node lacks it"
+        )
+    run.has_lacked_space = (
+        raft.is_low_on_disk or raft.is_low_on_memory or raft.room.refused_bytes > 0
+    )

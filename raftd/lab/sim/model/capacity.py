@@ -29,7 +29,7 @@ from raftd.lab.sim.model.users import OVER_QUOTA, Key, Refusal
 
 LEVEL = 9
 SWEEP_LEVEL = 10
-_TURNS_LEVEL = 11
+_TURNS_LEVEL = CAUSES_LEVEL = 11
 JOB_TOO_BIG = 15
 VALUE_DELAY_MS = 100 * 365 * 86_400_000
 
@@ -148,14 +148,23 @@ def _check_space(model: Model, cost: RequestCost, is_started: bool) -> Refusal:
     if not is_started:
         lacks_memory = needs_memory and (model.is_memory_low or queue + cost.memory > limit)
         model.has_rejected |= lacks_memory
-        return [OUT_OF_MEMORY] if lacks_memory or needs_disk else None
+        if lacks_memory or needs_disk:
+            return lack(model, "memory" if lacks_memory else "disk")
+        return None
     is_near = 0 < limit < queue + cost.memory or model.is_memory_low or model.is_disk_space_low
-    if (
-        is_near and needs_memory and stored + cost.memory > space["base"] + _find_allowance(model)
-    ) or (needs_disk and disk + cost.memory + cost.disk > space["disk base"] + space["allowance"]):
-        space["exhausted"] = True
-        return [OUT_OF_MEMORY]
-    return None
+    if is_near and needs_memory and stored + cost.memory > space["base"] + _find_allowance(model):
+        resource = "memory"
+    elif needs_disk and disk + cost.memory + cost.disk > space["disk base"] + space["allowance"]:
+        resource = "disk"
+    else:
+        return None
+    space["exhausted"] = True
+    return lack(model, resource)
+
+
+def lack(model: Model, resource: str) -> list[Any]:
+    """Return the reply to a request that lacks "memory" or "disk"."""
+    return [OUT_OF_MEMORY, resource] if model.level >= CAUSES_LEVEL else [OUT_OF_MEMORY]
 
 
 # -- entries about limits -----------------------------------------------------------------------

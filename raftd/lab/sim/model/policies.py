@@ -115,8 +115,9 @@ def policy_field(model: Model, job: Job, field: str) -> Any:
 
 def set_all(model: Model, changes: list[Any]) -> list[Any]:
     new = [tube for tube, policy, _ in changes if policy is not None and tube not in model.policies]
-    if model.exceeds_max_tubes(len(new)):
-        return [OUT_OF_MEMORY]
+    refusal: list[Any] | None = model.refuse_tubes(len(new))
+    if refusal:
+        return refusal
     for tube, _, version in changes:
         current_version = model.policies[tube]["version"] if tube in model.policies else 0
         if version is not None and version != current_version:

@@ -926,19 +926,21 @@ class Model:
         if self.level >= budgets.LEVEL:
             job["error owner"] = job["ended by"]
 
-    def exceeds_max_tubes(self, added: int) -> bool:
-        """Return whether memory or disk space is too low for `added` more tubes."""
+    def refuse_tubes(self, added: int) -> list[Any] | None:
+        """Return the reply if memory or disk space is too low for `added` more tubes."""
         space = self.space
+        if self.is_memory_low and added > 0 and len(self.tubes()) + added > self.max_tubes:
+            return capacity.lack(self, "memory")
         max_bytes = space["disk base"] + space["allowance"] + space["disk minimum"]
         lacks_disk = self.usage[2] + 900 * added > max_bytes
         if added and self.is_disk_space_low and space["disk limit"] and lacks_disk:
-            return True
-        return self.is_memory_low and added > 0 and len(self.tubes()) + added > self.max_tubes
+            return capacity.lack(self, "disk")
+        return None
 
     def _declare(self, key: Key, session: dict[str, Any], tube: str) -> list[Any]:
         # A new temporary tube has already been checked and counted (`sessions.py`).
-        if self.exceeds_max_tubes(tube not in self.topics and tube not in self.temporary):
-            return [OUT_OF_MEMORY]
+        if refusal := self.refuse_tubes(tube not in self.topics and tube not in self.temporary):
+            return refusal
         if not access.can_declare(self, key, tube):
             return [access.OVER_QUOTA]
         leases.reset(self, tube)
@@ -990,7 +992,7 @@ class Model:
     def _watch(self, key: Key, session: dict[str, Any], tube: str) -> list[Any]:
         if tube not in session["watched"]:
             is_new = tube not in self.tubes()
-            if len(session["watched"]) >= _MAX_WATCHED or self.exceeds_max_tubes(is_new):
+            if len(session["watched"]) >= _MAX_WATCHED or self.refuse_tubes(is_new):
                 return [OUT_OF_MEMORY]
             session["watched"].append(tube)
         return [WATCHING, len(session["watched"])]

@@ -82,7 +82,8 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
     previous = schedule["job"]
     if model.level >= capacity.LEVEL:
         if refusal := _put(model, schedule, user):
-            return refusal if refusal == [access.OVER_QUOTA] else [TUBE_FULL]
+            is_stated = model.level >= capacity.CAUSES_LEVEL or refusal == [access.OVER_QUOTA]
+            return refusal if is_stated else [TUBE_FULL]
     elif not access.admit_put(model, user, 1, size):
         return [access.OVER_QUOTA]
     elif _put(model, schedule, None):

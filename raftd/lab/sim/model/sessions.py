@@ -775,7 +775,7 @@ def _keep_failure(model: Model, job: Job, error: str, traceback: str = "") -> No
 
 
 def _pause(model: Model, session: Session, id: int, tube: str, pause_ms: int) -> Any:
-    can_keep = model.level >= _PAUSES_LEVEL and not model.exceeds_max_tubes(1)
+    can_keep = model.level >= _PAUSES_LEVEL and not model.refuse_tubes(1)
     key, counts = session["key"], model.level >= _PAUSE_QUOTA_LEVEL
     has_quota = not counts or access.can_declare(model, key, tube)
     if pause_ms and can_keep and has_quota and tube in model.tubes():
@@ -787,8 +787,8 @@ def _pause(model: Model, session: Session, id: int, tube: str, pause_ms: int) ->
 
 
 def _declare(model: Model, session: Session, id: int, tube: str, temporary: bool = False) -> Any:
-    if model.exceeds_max_tubes(tube not in model.topics):
-        return [policies.OUT_OF_MEMORY]
+    if refusal := model.refuse_tubes(tube not in model.topics):
+        return refusal
     if tube in model.temporary or (temporary and tube not in model.topics):
         declared = session.get("declared", set())
         if len(declared | {tube}) > _MAX_TUBES:

@@ -78,6 +78,16 @@ def _headers_cost_nothing(original: Any) -> Any:
     return add_put
 
 
+@mutant(
+    "rejection names the wrong resource",
+    Queue,
+    "reject_for_lack_of",
+    focus=Focus({"client put": 40, **SESSION_WORK}, {"max_memory_bytes": 20_000}),
+)
+def _wrong_resource(original: Any) -> Any:
+    return lambda queue, resource: original(queue, "disk")
+
+
 # -- draining (I53) -----------------------------------------------------------------------------
 
 

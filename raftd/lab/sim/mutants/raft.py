@@ -450,3 +450,25 @@ def _low_disk_space_never_ends(original: Any) -> Any:
         return has_advanced
 
     return append_reply_received
+
+
+@mutant(
+    "snapshot transfer counts as a full disk",
+    Leadership,
+    "has_space",
+    focus=Focus(
+        {"client put": 200, "kill": 14},
+        {
+            "snapshot_log_bytes": 2_000,
+            "limits": {"snapshot_min_bytes": 0, "segment_bytes": 1_000, "snapshot_factor": 0},
+            "disk_us": (5_000, 40_000),
+        },
+    ),
+)
+def _transfer_counts_as_a_full_disk(original: Any) -> Any:
+    def has_space(self: Leadership) -> bool | None:
+        value: bool | None = original.fget(self)
+        is_sending = any(each.transfer for each in self._replication.progress.values())
+        return False if value is None and is_sending else value
+
+    return property(has_space)
