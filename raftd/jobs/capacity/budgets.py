@@ -2,6 +2,7 @@
 
 Jobs come first. Each pool then receives the space that the earlier pools leave free, within a
 smallest and a largest share. The smallest shares lie beyond the limit, so that work can finish.
+Keys and results can also borrow memory beyond their shares, for as long as no other data needs it.
 
 Sets have an allowance too, because dropping one fails its parent or chord. They therefore count
 toward the limit for producers, which are rejected before any set in use is dropped. On disk, they
@@ -22,6 +23,7 @@ from raftd.jobs.capacity.allowances import (
 from raftd.jobs.capacity.kept_data import Holding, Pool
 from raftd.jobs.containers.result_sets import ResultSet
 from raftd.jobs.state import Queue
+from raftd.schema.levels import BORROWING_LEVEL
 
 Resource = Literal["memory", "disk"]
 
@@ -74,10 +76,26 @@ def _list_excesses(queue: Queue, resource: Resource) -> Iterator[Excess]:
         else:
             budget_bytes = min(room_bytes, share_of(limit_bytes, max_share))
         budget_bytes, used_bytes = max(budget_bytes, min_bytes), weigh(pool, resource)
+        if used_bytes > budget_bytes and resource == "memory":
+            budget_bytes = max(budget_bytes, _find_unused_memory(queue, pool))
         # During an upgrade, a set can still lack some of its members.
         if used_bytes > budget_bytes and not (pool is kept.sets and queue.is_converting):
             yield Excess(pool, resource, budget_bytes)
         room_bytes -= used_bytes
+
+
+def _find_unused_memory(queue: Queue, pool: Pool) -> int:
+    """Return the size that `pool` can reach without taking memory from any other data."""
+    kept, limit_bytes = queue.kept, queue.space.limit_bytes
+    if queue.level < BORROWING_LEVEL or pool is kept.sets or pool is kept.errors:
+        return 0
+    set_bytes, error_bytes = weigh(kept.sets, "memory"), weigh(kept.errors, "memory")
+    free_bytes = limit_bytes - queue.usage.job_bytes - set_bytes - error_bytes
+    # In a full queue, keys and results share their smallest budgets, unless the sets need them.
+    allowance_bytes = _find_room_for_sets(queue, "memory") + kept.keys.size_bytes - set_bytes
+    shared_bytes = max(free_bytes, min(allowance_bytes, share_of(limit_bytes, 2 * MIN_SHARE)))
+    other = kept.results if pool is kept.keys else kept.keys
+    return min(shared_bytes - weigh(other, "memory"), share_of(limit_bytes, _MAX_RESULTS))
 
 
 def _find_room_for_sets(queue: Queue, resource: Resource) -> int:

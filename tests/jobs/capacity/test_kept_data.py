@@ -41,7 +41,7 @@ def test_kept_data_is_evicted_before_a_put_is_rejected():
         assert type(queue.perform(value(f"task {number}"))) is r.InsertedMany
     kept = queue.machine.kept
     assert LIMIT * 0.45 < kept.results.size_bytes <= LIMIT / 2
-    assert LIMIT * 0.24 < kept.keys.size_bytes <= LIMIT / 4
+    assert LIMIT * 0.4 < kept.keys.size_bytes <= LIMIT - kept.results.size_bytes
     assert all(kept.evicted[kind] for kind in ("key", "result", "value"))
     assert queue.fill() >= Tenants().fill() - 3  # the tube of the values remains
     assert LIMIT * 0.1 < queue.machine.kept.size_bytes <= LIMIT / 8
@@ -49,6 +49,35 @@ def test_kept_data_is_evicted_before_a_put_is_rejected():
     assert (queue.read("task 0"), queue.read("task 299")) == (None, b"v")
     assert framework_results.was_evicted(queue.machine, RESULTS, "task 0")
     assert not framework_results.was_evicted(queue.machine, RESULTS, "task 300")
+
+
+def put_with_keys(queue, numbers):
+    for number in numbers:
+        queue.put("other", key=f"key {number}")
+        queue.perform(o.Clear("other", "ready"))
+
+
+def test_keys_use_half_of_the_limit_until_other_data_needs_the_memory():
+    queue = Tenants()
+    kept = queue.machine.kept
+    put_with_keys(queue, range(300))
+    assert LIMIT * 0.49 < kept.keys.size_bytes <= LIMIT / 2
+    queue.put("other", PRODUCER)
+    while queue.machine.usage.job_bytes < LIMIT / 4:
+        queue.put("backlog")
+    for _ in range(100):
+        queue.finish(bytes(1_000))
+    assert LIMIT * 0.24 < kept.keys.size_bytes < LIMIT * 0.27
+    assert kept.results.size_bytes > LIMIT * 0.45
+
+
+@pytest.mark.parametrize("pool", ["keys", "results"])
+def test_keys_or_results_alone_keep_an_eighth_of_the_limit_in_a_full_queue(pool):
+    queue = Tenants()
+    for number in range(100):
+        put_with_keys(queue, [number]) if pool == "keys" else queue.finish(bytes(200))
+    queue.fill()
+    assert LIMIT * 0.11 < getattr(queue.machine.kept, pool).size_bytes <= LIMIT / 8
 
 
 def test_the_user_who_holds_most_loses_their_oldest_data():
@@ -85,7 +114,7 @@ def test_keys_that_name_a_tube_stay_within_the_share_of_kept_data():
     for number in range(300):
         queue.finish(b"", key=f"results;chord-unlock-7/{number}")
         queue.later(1)
-    assert LIMIT * 0.24 < queue.machine.kept.keys.size_bytes <= LIMIT / 4
+    assert LIMIT * 0.4 < queue.machine.kept.keys.size_bytes <= LIMIT / 2
 
 
 def test_one_user_does_not_evict_the_outcomes_of_another(monkeypatch):

@@ -10,7 +10,10 @@ from raftd.jobs.machine import StateMachine
 from raftd.lab.sim.checks.records import require
 from raftd.limits import MAX_GROUP_LENGTH
 from raftd.schema import commands as c
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, BORROWING_LEVEL, BUDGETS_LEVEL
+
+#: The position of each pool, and the divisor of the limit that gives its largest share.
+_KEYS, _ERRORS, _RESULTS = (0, 4), (2, 4), (3, 2)
 
 
 def check_memory(machine: StateMachine, stored_before_bytes: int, data: bytes) -> None:
@@ -49,26 +52,43 @@ def _check_budgets(machine: StateMachine) -> None:
     space, usage, pools = machine.space, machine.usage, machine.kept.pools
     limit_bytes = space.limit_bytes
     sizes_bytes = [pool.size_bytes + pool.tube_bytes for pool in pools]
-    key_bytes, set_bytes, error_bytes, _ = sizes_bytes
+    key_bytes, set_bytes, error_bytes, result_bytes = sizes_bytes
     max_bytes = space.memory_base_bytes + 5 * limit_bytes // 16
+    shared_bytes = key_bytes + result_bytes
+    is_borrowed = (
+        machine.level >= BORROWING_LEVEL
+        and max(key_bytes, result_bytes) <= limit_bytes // 2
+        and (
+            usage.job_bytes + sum(sizes_bytes) <= limit_bytes
+            or shared_bytes <= min(limit_bytes // 8, max_bytes - usage.stored_bytes - set_bytes)
+        )
+    )
+    checked = [_ERRORS] if is_borrowed else [_KEYS, _ERRORS, _RESULTS]
     fits = (
-        _fit(sizes_bytes, usage.job_bytes, limit_bytes, limit_bytes // 16)
+        _fit(sizes_bytes, usage.job_bytes, limit_bytes, limit_bytes // 16, checked)
         and set_bytes <= max(limit_bytes // 16, max_bytes - usage.stored_bytes - key_bytes)
         and machine.clients.errors.size_bytes <= error_bytes
     )
     require(fits, "I52", f"kept data uses {sizes_bytes} bytes of memory beside {usage}")
     if limit_bytes := space.disk_limit_bytes:
         sizes_bytes = [pool.size_bytes + pool.tube_bytes + pool.large_bytes for pool in pools]
-        fits = _fit(sizes_bytes, usage.disk_bytes, limit_bytes, space.disk_minimum_bytes)
+        checked = [_KEYS, _ERRORS, _RESULTS]
+        fits = _fit(sizes_bytes, usage.disk_bytes, limit_bytes, space.disk_minimum_bytes, checked)
         fits &= sizes_bytes[1] <= max(limit_bytes, 4 * space.disk_minimum_bytes)
         require(fits, "I52", f"kept data uses {sizes_bytes} bytes on disk beside {usage}")
 
 
-def _fit(sizes_bytes: list[int], job_bytes: int, limit_bytes: int, min_bytes: int) -> bool:
-    """Return whether the keys, the errors and the results fit in the space that is left."""
+def _fit(
+    sizes_bytes: list[int],
+    job_bytes: int,
+    limit_bytes: int,
+    min_bytes: int,
+    pools: list[tuple[int, int]],
+) -> bool:
+    """Return whether the `pools` fit in the space that is left."""
     return all(
         sizes_bytes[index]
         <= max(min_bytes, min(limit_bytes // divisor, limit_bytes - job_bytes - before_bytes))
-        for index, divisor in ((0, 4), (2, 4), (3, 2))
+        for index, divisor in pools
         for before_bytes in [sum(sizes_bytes[:index])]
     )

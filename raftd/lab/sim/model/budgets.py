@@ -12,7 +12,7 @@ from raftd.lab.sim.model import sizes
 from raftd.lab.sim.model.sizes import Job, Model
 
 LEVEL = 10
-_ABANDONED_LEVEL = 11
+_ABANDONED_LEVEL = _BORROWING_LEVEL = 11
 _IDLE_MS = 3_600_000
 KEY_WINDOW_MS = 3_600_000
 _POOLS = ("keys", "sets", "errors", "results")
@@ -220,6 +220,11 @@ def find_excess(model: Model, job_bytes: int) -> tuple[str, str, int] | None:
             "errors": min(limit // 4, room - used["keys"] - used["sets"]),
             "results": min(limit // 2, room - used["keys"] - used["sets"] - used["errors"]),
         }
+        if resource == "memory" and model.level >= _BORROWING_LEVEL:
+            beyond = min(limit // 8, sets + used["keys"] - used["sets"])
+            shared = max(room - used["sets"] - used["errors"], beyond)
+            for pool, other in ("keys", "results"), ("results", "keys"):
+                budgets[pool] = max(budgets[pool], min(limit // 2, shared - used[other]))
         for pool, budget in budgets.items():
             if limit and used[pool] > max(smallest, budget):
                 return pool, resource, max(smallest, budget)

@@ -25,6 +25,8 @@ from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.schema.operations import Put
 
+_FULL_OF_KEYS = Focus({"client put": 40, **SESSION_WORK}, {"max_memory_bytes": 20_000})
+
 # -- the bounds (I28, I52) ----------------------------------------------------------------------
 
 
@@ -41,6 +43,11 @@ def _tasks_overfill_a_tube_without_limit(original: Any) -> Any:
 @mutant("kept data is never evicted", budgets, "find_excess")
 def _kept_data_is_never_evicted(original: Any) -> Any:
     return lambda queue: None
+
+
+@mutant("borrowed memory is never returned", budgets, "_find_unused_memory", focus=_FULL_OF_KEYS)
+def _borrowed_memory_is_kept(original: Any) -> Any:
+    return lambda queue, pool: original(queue, pool) and queue.space.limit_bytes // 2
 
 
 @mutant("kept data has no limit on disk", budgets, "_list_excesses")
@@ -78,12 +85,7 @@ def _headers_cost_nothing(original: Any) -> Any:
     return add_put
 
 
-@mutant(
-    "rejection names the wrong resource",
-    Queue,
-    "reject_for_lack_of",
-    focus=Focus({"client put": 40, **SESSION_WORK}, {"max_memory_bytes": 20_000}),
-)
+@mutant("rejection names the wrong resource", Queue, "reject_for_lack_of", focus=_FULL_OF_KEYS)
 def _wrong_resource(original: Any) -> Any:
     return lambda queue, resource: original(queue, "disk")
 
