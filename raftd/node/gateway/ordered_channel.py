@@ -38,7 +38,7 @@ from raftd.schema.commands import (
     Watch,
     encode_payload,
 )
-from raftd.schema.replies import Jobs, NotFound, Reply, Reserved, TimedOut, Watching
+from raftd.schema.replies import Jobs, NotFound, OutOfMemory, Reply, Reserved, TimedOut, Watching
 from raftd.schema.users import Login
 
 #: Called with a reply or the result of a read, and the log index it belongs to.
