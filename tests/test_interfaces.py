@@ -85,6 +85,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "count": ("reserve:count", Absent("standard output is the body of one job")),
         "timeout_ms": ("reserve:timeout_s", "reserve:wait"),
         "takes_turns": ("reserve:takes_turns", "work:burst"),
+        "worker_name": ("reserve:worker", Absent("a client session has the name of its client")),
     },
     o.Subscribe: {
         "tubes": (_POLLS, "work:tubes"),

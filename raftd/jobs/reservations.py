@@ -221,6 +221,8 @@ def reserve(queue: Queue, session: AnySession, job: Job, wait: Wait | None = Non
     can_have_limit = (policy is not None and policy.time_limit_ms) or queue.tracking.details.count
     if can_have_limit and (wait is None or wait.starts_next_job):
         attempts.start_time_limit(queue, job)
+    if wait is None and session.name and session.is_connection:
+        attempts.get_or_create(queue, job).worker_name = session.name
     if queue.policies.policy_records.count:
         records.job_reserved(queue, job)
     queue.on_job_event(_RESERVED_EVENT, job, session.key)

@@ -172,12 +172,15 @@ class Reserve(_Operation, frozen=True, tag=2):
 
     If no job is ready, wait up to `timeout_ms` (indefinitely if None) for one job. Within a
     priority, the oldest job comes first, unless the tubes take turns.
+
+    `worker_name` names a worker without a client session, whose reservations outlast the request.
     """
 
     tubes: list[str]
     count: int = 1
     timeout_ms: int | None = 0
     takes_turns: Annotated[bool, Since(11, is_optional=True)] = False
+    worker_name: Annotated[str, Since(11, is_optional=True)] = ""
 
 
 class Subscribe(_Operation, frozen=True, tag=3):

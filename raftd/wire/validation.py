@@ -39,6 +39,7 @@ from raftd.limits import (
     MAX_UNIQUE_KEY_LENGTH,
     MAX_USER_NAME_LENGTH,
     SALT_BYTES,
+    UNTRUSTED_TEXT_CHARACTERS,
 )
 from raftd.schema import operations, users
 from raftd.schema.policy import PolicyChange
@@ -310,6 +311,7 @@ _CHECKS: dict[str, _Check] = {
     "ids": _unless_empty(_list_of(_check_job_id, MAX_REPLAY_JOBS)),
     "name": _check_schedule_name,
     "worker": _check_worker_id,
+    "worker_name": _max_length(UNTRUSTED_TEXT_CHARACTERS),
     "every_ms": _unless_empty(_up_to(_MAX_MS, _MIN_EVERY_MS)),
     "changes": _check_policy_changes,
     "policy": lambda name, policy: find_policy_problem(policy),

@@ -194,7 +194,7 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
     },
     "docs/reference/language-examples.md": dict.fromkeys(
-        ("raftd", "RAFTD_HTTP", "curl", "npx"), _LANGUAGES
+        ("raftd", "RAFTD_HTTP", "curl", "npx", "go"), _LANGUAGES
     ),
     "docs/schedules.md": {
         "raftd schedule add demo": Step(before="export TZ=UTC; start_guide schedules"),

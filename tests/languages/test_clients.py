@@ -77,7 +77,7 @@ def require_php(*libraries):
 
 
 def start_node_worker(site, first=1, **environment):
-    (command,) = find_commands("RAFTD_HTTP=")
+    (command,) = (line for line in find_commands("RAFTD_HTTP=") if line.endswith(".mjs"))
     for host, node in zip("abc", sorted(HOSTS, key=lambda node: node != first), strict=True):
         command = command.replace(f"//{host}:11303", f"//{site.find_address(node, 'http')}")
     return site.start(f"exec env {command}", **environment)

@@ -356,6 +356,61 @@ def test_jobs_are_replayed_cancelled_and_deleted_by_their_ids(listener):
     ]
 
 
+def test_reservation_has_the_number_of_its_attempt(listener):
+    listener.request("POST", PUT, {"body": "x"})
+    attempts = []
+    for action in ("release", "fail", "fail", "release"):
+        (job,) = listener.reserve()
+        attempts.append(job["attempt"])
+        post(listener, job, action, delay_s=0)
+    assert attempts == [1, 1, 2, 3]
+
+
+@pytest.mark.parametrize("ending", ["fail", "bury", "time to run"])
+def test_name_of_a_worker_is_shown_with_its_job_and_its_failure(listener, ending):
+    listener.request("POST", PUT, {"body": "x", "ttr_s": 2})
+    (job,) = listener.reserve(worker="mailer-1")
+    listener.cluster.run(1_000)  # the session of the request has ended
+    assert show(listener)["worker"] == "mailer-1"
+    if ending == "time to run":
+        listener.cluster.run(2_000)
+    else:
+        post(listener, job, ending, error="no route")
+    assert [failure["worker"] for failure in show(listener)["failed_attempts"]] == ["mailer-1"]
+    listener.request("POST", "/v1/jobs/1/kick")
+    listener.reserve()
+    assert show(listener)["worker"] == ""
+
+
+def test_batch_is_finished_in_one_entry_with_the_result_of_each_job(listener):
+    listener.request("PUT", "/v1/tubes/t/policy", {"retain_s": 60})
+    listener.request("POST", PUT, [{"body": "x"}] * 5)
+    jobs = [{"id": job["id"], "token": job["token"]} for job in listener.reserve(count=5)]
+    post(listener, jobs[3], "release")
+    jobs[0]["result"], jobs[1]["result_base64"] = "first", "/w=="
+    listener.cluster.run(1_000)
+    log = listener.cluster[1].raft.log
+    index = log.last_index
+    finished = listener.request("POST", "/v1/jobs/finish", {"jobs": jobs})
+    assert (finished, log.last_index) == ((200, {"done": 4, "unchanged": [4]}), index + 1)
+    results = [listener.request("GET", f"/v1/jobs/{id}/result")[1] for id in (1, 2, 3)]
+    assert [each.get("body", each.get("base64")) for each in results] == ["first", "/w==", ""]
+    assert show(listener, 4)["state"] == "ready"
+    repeated = listener.request("POST", "/v1/jobs/finish", {"jobs": jobs})
+    assert repeated == (200, {"done": 0, "unchanged": [1, 2, 3, 4, 5]})
+
+
+@pytest.mark.parametrize(
+    "other", [{"id": 1, "token": 2}, {"id": 2}, {"id": 2, "token": 2, "result": "x" * 2_000_000}]
+)
+def test_invalid_batch_finishes_no_job(listener, other):
+    listener.request("POST", PUT, {"body": "x"})
+    (job,) = listener.reserve()
+    jobs = [{"id": 1, "token": job["token"]}, other]
+    assert listener.request("POST", "/v1/jobs/finish", {"jobs": jobs})[0] in (400, 413)
+    assert show(listener)["state"] == "reserved"
+
+
 def test_pause_without_an_end_lasts_until_the_tube_is_resumed(listener):
     listener.request("POST", PUT, {"body": "x"})
     assert not listener.request("POST", "/v1/tubes/t/pause", {"seconds": 9})[1]["is_pause_endless"]

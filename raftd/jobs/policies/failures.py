@@ -93,6 +93,7 @@ def end_attempt(
         and holder.is_connection
     )
     run_ms = attempts.find_run_ms(queue, job)
+    worker = holder.name if holder is not None else attempts.find_worker(queue, job)
     if cause is Cause.TIME_TO_RUN or cause is Cause.TIME_LIMIT:
         waits.job_timed_out(queue, job)
     reservations.end_reservation(queue, job)
@@ -118,7 +119,6 @@ def end_attempt(
         owner = holder.owner if holder.is_closed else permissions.identity(queue, holder)
     if queue.level >= FAILURES_LEVEL and cause not in (Cause.FAILED, Cause.REJECTED):
         queue.steps += queue.costs.eviction  # no command has paid for storing this failure
-    worker = holder.name if holder is not None else ""
     record_failure(queue, job, worker, report.error, report.traceback)
     has_error = queue.level >= FAILURES_LEVEL or cause not in _BEANSTALKD_CAUSES
     store_error(queue, job.id, owner, report.error if has_error else "")

@@ -75,5 +75,7 @@ def notify_worker(queue: Queue, job: Job, reason: r.StopReason) -> None:
 
 def find_worker(queue: Queue, job: Job) -> str:
     """Return the name of the client that has last reserved `job`, or "" if it is unknown."""
+    if (attempt := queue.tracking.attempts.get(job.id)) and attempt.worker_name:
+        return attempt.worker_name
     holder = queue.holder(job)
     return holder.name if holder is not None else ""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
@@ -10,6 +12,7 @@ from raftd.jobs.containers.text_size import header_bytes, text_bytes
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.tracking.notices import NoticesTable
 from raftd.jobs.tracking.outcomes import Endings
+from raftd.schema.levels import Since
 from raftd.schema.operations import Headers, Put
 
 #: A failed attempt: its log time, the name of its worker (or ""), and its error.
@@ -67,7 +70,8 @@ class AttemptState(Struct, array_like=True, gc=False, forbid_unknown_fields=True
     """The current attempt of a reserved job. Times are log time.
 
     `limit_ms` is the time at which the attempt fails, or 0 if no time limit has started.
-    `progress` is None until the worker reports it.
+    `progress` is None until the worker reports it. `worker_name` is set only for an HTTP worker,
+    whose session ends before its attempt does.
     """
 
     since = 8
@@ -76,6 +80,7 @@ class AttemptState(Struct, array_like=True, gc=False, forbid_unknown_fields=True
     limit_ms: int = 0
     progress: float | None = None
     progress_text: str = ""
+    worker_name: Annotated[str, Since(11)] = ""
 
 
 class Tracking:
@@ -84,7 +89,7 @@ class Tracking:
     def __init__(self, tables: SideTables) -> None:
         self.details = DetailsTable(tables)
         self.notices = NoticesTable(tables)
-        #: A reserved job has an entry once it is touched, has a time limit or reports progress.
+        #: A reserved job has an entry once it needs any field of `AttemptState`.
         self.attempts: SideTable[AttemptState] = SideTable(
             tables, sizes.ATTEMPT, has_own_removal=True, weight=0
         )

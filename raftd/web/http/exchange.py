@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Self, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -143,6 +143,11 @@ class Exchange:
     def perform(self, operation: o.ConnectionOperation) -> Deferred[Any]:
         """Run an operation that the cluster supports. Return the reply. Raises Rejected."""
         return self.submit(*to_commands(self.session.number, operation, self._node.machine.level))
+
+    async def perform_all(self, operations: Iterable[o.ConnectionOperation]) -> list[Any]:
+        """Run operations without waiting for each other. Return all replies. Raises Rejected."""
+        await self.submit(*(c.Perform(self.number, operation) for operation in operations))
+        return self._replies
 
     async def reserve(self, operation: o.Reserve) -> list[r.Job | r.Reserved]:
         """Reserve jobs. The list is empty after a timeout. Raises Rejected."""

@@ -25,10 +25,12 @@ from raftd.limits import (
     MAX_PROGRESS_LENGTH,
     MAX_REPLY_BYTES,
     MAX_TRACEBACK_LENGTH,
+    UNTRUSTED_TEXT_CHARACTERS,
     WRITE_BUFFER_BYTES,
 )
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import BUDGETS_LEVEL
 from raftd.schema.users import Right
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange, has_missed
@@ -119,6 +121,17 @@ class JobIds(s.Input):
     ids: Annotated[list[s.JobId], Meta(min_length=1, max_length=MAX_JOBS_PER_OPERATION)]
 
 
+class FinishedJob(Completion, kw_only=True):
+    """A reserved job with its token, and optionally its result."""
+
+    id: s.JobId
+    token: s.Token
+
+
+class FinishedJobs(s.Input):
+    jobs: Annotated[list[FinishedJob], Meta(min_length=1, max_length=MAX_JOBS_PER_OPERATION)]
+
+
 class ChangedJobs(Struct):
     """The number of changed jobs, and the ids of the others."""
 
@@ -129,7 +142,8 @@ class ChangedJobs(Struct):
 class Reserve(s.Input):
     """The tubes to reserve jobs from, the maximum number of jobs, and how long to wait for the
     first. The job with the highest priority in any of the tubes comes first. Within a priority,
-    that is the oldest job, unless `takes_turns` makes the tubes take turns."""
+    that is the oldest job, unless `takes_turns` makes the tubes take turns. `worker` is a name for
+    the worker, which is shown with its jobs and their failed attempts."""
 
     tubes: Annotated[list[TubeName], Meta(min_length=1, max_length=MAX_TUBES_PER_REQUEST)] = field(
         default_factory=lambda: ["default"]
@@ -147,12 +161,14 @@ class Reserve(s.Input):
     ] = 1
     timeout_s: s.LongPollTimeout = 0
     takes_turns: bool = False
+    worker: Annotated[str, Meta(max_length=UNTRUSTED_TEXT_CHARACTERS)] = ""
 
 
 class Reservation(Struct):
     """A job that is reserved until `deadline`. Pass its token to delete, release, bury or touch
     it. The attempt fails after `time_limit_s`, even if the job is touched. `parent` is null unless
-    the job is a child, and `children` is null unless it is a parent."""
+    the job is a child, and `children` is null unless it is a parent. `attempt` starts at 1, and
+    only failed attempts increase it."""
 
     id: s.JobId
     tube: str
@@ -165,6 +181,7 @@ class Reservation(Struct):
     group: str
     parent: s.JobId | None
     children: s.Children | None
+    attempt: int
     body: str | UnsetType = UNSET
     base64: Base64 | UnsetType = UNSET
 
@@ -205,6 +222,7 @@ def _reservation_view(machine: StateMachine, job: Job, body: bytes) -> Reservati
         machine.workflows.find_group_name(job.id),
         machine.workflows.parent_ids.get(job.id),
         s.children_view(machine, job.id),
+        machine.attempts(job) + 1,
         **s.body_fields(body),
     )
 
@@ -261,8 +279,9 @@ class JobApi(QueueApi):
                 # The size of the reply is limited, because it may be buffered for a slow client.
                 fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.expected_job_size)
                 wanted = min(options.count - len(found), fitting, MAX_JOBS_PER_RESERVE)
+                count = 1 if timeout_ms else wanted
                 operation = operations.Reserve(
-                    options.tubes, 1 if timeout_ms else wanted, timeout_ms, options.takes_turns
+                    options.tubes, count, timeout_ms, options.takes_turns, options.worker
                 )
                 batch = await exchange.reserve(operation)
                 for reserved in batch:
@@ -413,6 +432,27 @@ class JobApi(QueueApi):
         ids = list(dict.fromkeys(request.body.ids))
         operation = operations.Delete([(id, 0) for id in ids])
         return _count_changes(ids, await self._perform(request, operation))
+
+    @route("POST", "/v1/jobs/finish", body=FinishedJobs, problems=OPERATION_PROBLEMS)
+    async def _finish_many(self, request: RoutedRequest) -> ChangedJobs:
+        """Delete several reserved jobs. A job is unchanged if its reservation has ended."""
+        jobs: list[FinishedJob] = request.body.jobs
+        if len({job.id for job in jobs}) < len(jobs):
+            raise BadRequest("jobs: each id must occur only once")
+        by_result: dict[bytes, list[operations.JobAndToken]] = {}
+        for job in jobs:
+            result = encode_result(job, self._node.max_result_size)
+            by_result.setdefault(result, []).append((job.id, job.token))
+        # From this level on, no result is rejected for lack of space.
+        await self._require(BUDGETS_LEVEL)
+        with Exchange(self._node, self._clock, request.call, pool=self._pool) as exchange:
+            deletes = [operations.Delete(held, result) for result, held in by_result.items()]
+            replies = await exchange.perform_all(deletes)
+        unchanged: set[int] = set()
+        for delete, reply in zip(deletes, replies, strict=True):
+            is_applied = isinstance(reply, r.UnchangedJobs)
+            unchanged.update(reply.jobs if is_applied else (id for id, _ in delete.jobs))
+        return ChangedJobs(len(jobs) - len(unchanged), sorted(unchanged))
 
     @route("GET", "/v1/jobs/{id}/history", problems=("no-such-job",))
     async def _history(self, request: RoutedRequest) -> History:

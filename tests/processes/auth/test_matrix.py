@@ -619,6 +619,11 @@ def _call_reserved_job(rest: str, **fields: object) -> Callable[[NodeWithUsers],
     return make
 
 
+def _call_finish_many(node: NodeWithUsers) -> HttpCall:
+    id, token = node.reserve_job()
+    return "POST", "/v1/jobs/finish", {"jobs": [{"id": id, "token": token}]}
+
+
 def _call_unique(node: NodeWithUsers) -> HttpCall:
     node.client.put_unique(TUBE, "x", "key", delay=600)
     return "GET", f"/v1/tubes/{TUBE}/unique?key=key", None
@@ -704,6 +709,7 @@ ROUTES: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
     "delete_many": (MANAGE, _call_with_ids("/v1/jobs/delete")),
     "cancel": (MANAGE, _call_job("POST", "/cancel")),
     "cancel_many": (MANAGE, _call_with_ids("/v1/jobs/cancel")),
+    "finish_many": (WORK, _call_finish_many),
     "release": (WORK, _call_reserved_job("/release")),
     "fail": (WORK, _call_reserved_job("/fail", delay_s=3600)),
     "dead_letter": (WORK, _call_reserved_job("/dead-letter")),
@@ -798,7 +804,7 @@ def _is_call_allowed(
         return bool(response[LISTS[path]]) and TUBE in json.dumps(response)
     if path == "/v1/reserve" and status == 200:
         return bool(response["jobs"])
-    if path in ("/v1/jobs/cancel", "/v1/jobs/delete") and status == 200:
+    if path in ("/v1/jobs/cancel", "/v1/jobs/delete", "/v1/jobs/finish") and status == 200:
         return response["done"] > 0
     return status not in (401, 403, 404)
 

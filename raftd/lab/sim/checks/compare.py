@@ -24,7 +24,7 @@ from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
 _STATES = ("ready", "delayed", "reserved", "buried")
 _JOB_COUNTERS = ("reserves", "timeouts", "releases", "buries", "kicks")
 _DETAILS = ("headers", "time_limit", "traceback", "failures")
-_ATTEMPT = ("started", "fails_at", "progress", "lacks room")
+_ATTEMPT = ("started", "fails_at", "progress", "lacks room", "worker")
 _URGENT_PRI = 1024
 _WAIT_FIELDS = (
     "request_id",
@@ -314,7 +314,8 @@ def _to_id(job: dict[str, Any] | None) -> int:
 def _describe_attempt(machine: StateMachine, job: Job) -> list[Any]:
     attempt = machine.tracking.attempts.get(job.id) or AttemptState(job.deadline_ms - job.ttr_ms)
     progress = None if attempt.progress is None else [attempt.progress, attempt.progress_text]
-    return [attempt.started_ms, attempt.limit_ms, progress, job.id in machine.tracking.without_room]
+    lacks_room = job.id in machine.tracking.without_room
+    return [attempt.started_ms, attempt.limit_ms, progress, lacks_room, attempt.worker_name]
 
 
 def _has_holder(machine: StateMachine, job: Job) -> bool:

@@ -323,7 +323,8 @@ class SimClient:
     def _reserve(self, numbers: tuple[int, ...]) -> operations.Reserve:
         _, target, variant, detail = numbers
         tubes = [f"tube{variant % self._tubes}", "default", "tube0"][: 1 + detail % 3]
-        return operations.Reserve(tubes, 1 + variant % 3, _WAITS_MS[target % len(_WAITS_MS)])
+        wait_ms, name = _WAITS_MS[target % len(_WAITS_MS)], f"worker {self._number}" * (detail % 2)
+        return operations.Reserve(tubes, 1 + variant % 3, wait_ms, worker_name=name)
 
     def _put(self, session: int, numbers: tuple[int, ...], delay_ms: int) -> c.Put:
         _, target, variant, detail = numbers

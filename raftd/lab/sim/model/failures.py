@@ -78,7 +78,7 @@ def interrupt(
     if model.level >= LEVEL:
         model.spend(model.cost["eviction"])
     job["ended by"] = holder.get("closed by", users.identity(model, holder.get("login")))
-    tracking.record_failure(model, job, error, "", holder.get("name", ""))
+    tracking.record_failure(model, job, error, "", holder.get("name", job["worker"]))
     if is_time_limit or model.level >= LEVEL:
         keep_error(model, job, error)
     delay_ms = 0 if is_beanstalkd else find_default_delay(model, job)

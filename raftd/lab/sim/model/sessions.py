@@ -417,8 +417,11 @@ def _reserve(
     count: int,
     timeout_ms: int | None,
     takes_turns: bool = False,
+    worker_name: str = "",
 ) -> list[Any] | None:
     takes_turns &= model.level >= groups.TURNS_LEVEL
+    if worker_name and "watched" in session and model.level >= tracking.NAMES_LEVEL:
+        session["name"] = worker_name
     for tube in model.leases.keys() & tubes:
         model.leases[tube]["used"] = model.now_ms
     reserved: list[list[Any]] = []

@@ -20,6 +20,7 @@ OUTCOMES = {
     **dict.fromkeys(("deleted", "dropped", "superseded"), "removed"),
     **dict.fromkeys(("value-evicted", "value-overwritten"), "removed"),
 }
+NAMES_LEVEL = 11
 _MAX_FAILURES = 5
 _MAX_FAILURE_LENGTH = 200
 _MAX_TRACEBACK = 4_096
@@ -41,6 +42,7 @@ def new_job(headers: Any = (), time_limit_ms: int = 0) -> Job:
         "fails_at": 0,
         "progress": None,
         "lacks room": False,
+        "worker": "",  # the name of a connection
     }
 
 
@@ -57,8 +59,10 @@ def find_time_limit(model: Model, job: Job) -> int:
 
 
 def job_reserved(model: Model, job: Job, is_started: bool) -> None:
-    job |= {"started": model.now_ms, "fails_at": 0, "progress": None, "has attempt": False}
+    job |= {"started": model.now_ms, "fails_at": 0, "progress": None}
     job["lacks room"] = False
+    job["worker"] = model.sessions.get(job["holder"], {}).get("name", "")
+    job["has attempt"] = bool(job["worker"])
     if is_started:
         start(model, job)
 
@@ -105,7 +109,7 @@ def record_failure(
         return
     model.error_stored(job)
     if worker is None:
-        worker = (_find_client(model, job) or {"name": ""})["name"]
+        worker = (_find_client(model, job) or {"name": job["worker"]})["name"]
     failures = [*job["failures"], [model.now_ms, worker, error[:_MAX_FAILURE_LENGTH]]]
     job |= {"failures": failures[-_MAX_FAILURES:], "traceback": traceback[-_MAX_TRACEBACK:]}
 
