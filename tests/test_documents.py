@@ -37,7 +37,8 @@ def test_references_to_sections_are_valid():
 def test_links_between_documents_are_valid():
     wrong = []
     for name, text in texts().items():
-        for target, anchor in _LINK.findall(text) if name.endswith(".md") else ():
+        prose = re.sub(r"(?ms)^```go\n.*?^```", "", text)  # a generic function looks like a link
+        for target, anchor in _LINK.findall(prose) if name.endswith(".md") else ():
             path = (ROOT / name).parent / target if target else ROOT / name
             if not path.exists() or (anchor and anchor not in split_sections(path.read_text())):
                 wrong.append(f"{name}: {target}#{anchor}")

@@ -101,7 +101,7 @@ class JobTooBig(_Reply, frozen=True, tag=15):
     pass
 
 
-class OutOfMemory(_Reply, frozen=True, tag=16, omit_defaults=True):
+class OutOfMemory(_Reply, frozen=True, tag=16):
     """The command was not applied for lack of a `resource`; try again later.
 
     The resource is None if a session's watch list is full, and in the replies of the state machine

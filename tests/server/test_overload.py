@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from uuid import uuid4
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -74,6 +75,15 @@ def test_rejection_names_the_node_whose_memory_is_full(key):
     assert type(error) is api.MemoryFull
     assert cause in reject_over_http(listeners.cluster)
     assert connect(listeners, level=9).submit(SMALL_PUT) == [(1, r.OutOfMemory())]
+
+
+def test_client_below_level_10_receives_a_rejection_without_a_cause():
+    """Its decoder rejects a further field, even if that is nil."""
+    listeners, _ = start(LIMIT)
+    fill(listeners.line())
+    request = w.encode_request(w.OperationRequest(1, 0, [], SMALL_PUT))
+    data = connect(listeners, level=9).listener.send(request, 40)
+    assert data.endswith(msgspec.msgpack.encode([16]))
 
 
 def test_rejection_of_a_large_put_names_the_memory_before_it_is_low():

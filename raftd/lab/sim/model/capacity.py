@@ -108,7 +108,7 @@ def admit(model: Model, user: access.User | None, cost: RequestCost, is_started:
         if refusal := _check_space(model, cost, is_started):
             return refusal
     elif not is_started and (model.is_disk_space_low or model.is_memory_low):
-        return [OUT_OF_MEMORY]
+        return [OUT_OF_MEMORY, None]
     if not access.admit_put(model, user, cost.jobs, size):
         return [OVER_QUOTA]
     if not policies.make_room_in_all(model, cost.growth) and not (
@@ -164,7 +164,7 @@ def _check_space(model: Model, cost: RequestCost, is_started: bool) -> Refusal:
 
 def lack(model: Model, resource: str) -> list[Any]:
     """Return the reply to a request that lacks "memory" or "disk"."""
-    return [OUT_OF_MEMORY, resource] if model.level >= CAUSES_LEVEL else [OUT_OF_MEMORY]
+    return [OUT_OF_MEMORY, resource if model.level >= CAUSES_LEVEL else None]
 
 
 # -- entries about limits -----------------------------------------------------------------------

@@ -993,7 +993,7 @@ class Model:
         if tube not in session["watched"]:
             is_new = tube not in self.tubes()
             if len(session["watched"]) >= _MAX_WATCHED or self.refuse_tubes(is_new):
-                return [OUT_OF_MEMORY]
+                return [OUT_OF_MEMORY, None]
             session["watched"].append(tube)
         return [WATCHING, len(session["watched"])]
 

@@ -115,7 +115,7 @@ def _admit_plan(model: Model, key: tuple[int, int], plan: list[Any], old: Any) -
     if growth <= 0:
         return None
     if model.level < capacity.LEVEL:
-        return [policies.OUT_OF_MEMORY] if model.is_memory_low else None
+        return [policies.OUT_OF_MEMORY, None] if model.is_memory_low else None
     user = access.find_session_user(model, key)
     return capacity.admit(model, user, capacity.RequestCost(0, size, growth), False)
 
