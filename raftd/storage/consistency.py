@@ -20,7 +20,7 @@ TORN_WRITE = (
     "This is normal after a crash: the write was not acknowledged, unless the disk has lost data "
     "that it had synced"
 )
-_REPLACE = "Replace this node with `raftd member replace`. If no other node has its data,"
+_REPLACE = "Replace this node (see `raftd docs members`). If no other node has its data,"
 _SNAPSHOT_REMEDY = f"{_REPLACE} restore a backup"
 _LOG_REMEDY = (
     f"{_REPLACE} keep the entries before the damage with "

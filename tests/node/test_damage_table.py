@@ -257,7 +257,7 @@ def test_damage_loses_no_job_that_has_an_intact_copy(file, damage, role, event, 
         disk.cut_off(path, offset if damage == "cut" else 0)
 
     if is_stopped and remedy:
-        with pytest.raises(CorruptionError, match=f"raftd member replace.*{remedy}"):
+        with pytest.raises(CorruptionError, match=f"Replace this node.*{remedy}"):
             cluster.start(VICTIM)
         if not is_single:
             settle(cluster)

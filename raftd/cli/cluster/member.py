@@ -256,6 +256,9 @@ def member_replace(
     is not running, NEW can have the same address: in this case, OLD is removed first.
 
     If the command is interrupted, run it again.
+
+    Do not use this command with auto_membership: start the node with an empty data directory
+    instead, and the cluster assigns its new id.
     """
     configuration = _request_members(cluster).configuration
     members = {*configuration.voters, *configuration.learners}
