@@ -61,8 +61,8 @@ def describe_damage(
         yield f"{describe_file(fs, directory, file)}; {effect}"
     yield (
         "start the node if it is stopped, and run `raftd scrub` to replace the damaged bodies with "
-        "the copies of other nodes. If no other node is left, restore a backup, or give up the "
-        "affected jobs (see `raftd docs repairs`)"
+        "the copies of other nodes. If no node has a copy, give up the affected jobs, and put "
+        "them again (see `raftd docs repairs a job`)"
     )
 
 

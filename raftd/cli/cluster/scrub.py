@@ -220,7 +220,6 @@ def _find_problems(results: dict[int, ScrubStatus]) -> Iterator[str]:
             )
     if any(status.lost_jobs for status in results.values()):
         yield (
-            "if a member is down, start it and run this command again. Otherwise, restore a "
-            "backup, or give up each job with `raftd delete ID` "
-            "(see `raftd docs repairs`)"
+            "if a member is down, start it and run this command again. Otherwise, give up each "
+            "job with `raftd delete ID`, and put it again (see `raftd docs repairs a job`)"
         )
