@@ -153,8 +153,9 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
     )
     if not accept_tail:
         yield (
-            "start this node: it recovers automatically if a majority of the other nodes is "
-            "running. If they are lost permanently, lift the voting restriction with --accept-tail"
+            "start this node: it recovers automatically when the cluster has a leader. If a "
+            "majority of the nodes run but elect none, and the others are lost permanently, lift "
+            "the voting restriction with --accept-tail. If a majority are lost, use --new-cluster"
         )
         return
     if tail is not None:
