@@ -31,7 +31,8 @@ def check_owner(directory: str, found: Identity, expected: Identity) -> None:
         f"{directory} belongs to node {found.node} of cluster {found.cluster!r} "
         f"with the nodes {format_nodes(found.voters)}, but the configuration is for "
         f"node {expected.node} of {expected.cluster!r} with {format_nodes(expected.voters)}. "
-        "Nothing was changed. Use the original configuration or another data directory"
+        "Nothing was changed. Use the original configuration, or this node's own data directory. "
+        "An empty directory is safe only for a new node or cluster"
     )
 
 

@@ -174,8 +174,9 @@ class SegmentedLog:
                 segments.append(Segment(*parsed, f"{self._directory}/{name}"))
             elif parsed is None and name.endswith(_SUFFIX):
                 raise CorruptionError(
-                    f"{self._directory}/{name}: invalid log segment name. "
-                    f"Nothing was changed. Restore the original name or remove the file"
+                    f"{self._directory}/{name}: invalid log segment name. Nothing was changed. "
+                    "Restore the original name, or move the file elsewhere if raftd did not "
+                    "create it"
                 )
         for segment in segments:
             name = segment.path.rpartition("/")[2]
