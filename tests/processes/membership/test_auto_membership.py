@@ -10,6 +10,7 @@ import pytest
 
 from raftd.testing.local_cluster import wait_for
 from tests import forks
+from tests.backups.harness import read_jobs
 from tests.processes.daemon.harness import configure, probe, serve
 
 
@@ -91,6 +92,7 @@ def test_removed_node_keeps_its_data_when_it_joins_another_cluster(tmp_path):
 
     with serve(tmp_path, 1), serve(tmp_path, 2) as removed:
         wait_for(lambda: probe(nodes[2], "/readyz") == 200)
+        assert succeeds("put mail hello -c raftd.yaml")
         wait_for(lambda: succeeds("member remove 2 -c raftd.yaml"))
         assert removed.wait(20) == 0
     assert succeeds("recover --new-cluster --node 1 -c raftd.yaml")
@@ -99,6 +101,8 @@ def test_removed_node_keeps_its_data_when_it_joins_another_cluster(tmp_path):
         (kept,) = tmp_path.glob("data/removed-*")
         wait_for(lambda: f"keeping {kept}" in (tmp_path / "2.log").read_text())
     assert succeeds(f"backup saved --directory data/{kept.name}")
+    assert succeeds("restore saved -c raftd.yaml --node 1 --data restored")
+    assert read_jobs(tmp_path / "restored") == {1: b"hello"}
 
 
 def test_node_exits_if_it_cannot_start_with_its_new_id(tmp_path):
