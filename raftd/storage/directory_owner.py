@@ -1,17 +1,48 @@
-"""Refuse a data directory that belongs to another node or cluster, or that is retired."""
+"""Refuse a data directory that has lost its vote, has another owner, or is retired."""
 
 from __future__ import annotations
 
-from raftd.errors import Retired, StorageError
+from raftd.errors import ADVICE, CorruptionError, Retired, StorageError
 from raftd.raft.membership import format_nodes
+from raftd.storage.filesystem import FileSystem
 from raftd.storage.snapshots import Meta
-from raftd.storage.vote import Identity
+from raftd.storage.vote import VOTE_FILES, Identity
 
 #: The remedy for an outdated data directory, without automatic membership.
 REPLACE_ADVICE = (
     "Attach the current disk, or replace this node with `raftd member replace` "
     "(see `raftd docs repairs`)"
 )
+
+
+def has_been_opened(fs: FileSystem, directory: str) -> bool:
+    """Return whether a node has left its lock file or a vote file, even a damaged one."""
+    return any(fs.exists(f"{directory}/{name}") for name in ("lock", *VOTE_FILES))
+
+
+def has_entries(fs: FileSystem, directory: str) -> bool:
+    """Return whether the directory has files of a log or of snapshots."""
+    return bool(fs.names(f"{directory}/log") or fs.names(f"{directory}/snap"))
+
+
+def check_never_voted(fs: FileSystem, directory: str, was_opened: bool) -> None:
+    """Raise CorruptionError if a directory without a readable vote file may have had a vote (R1).
+
+    A node creates `log/` after its vote file, and can vote while `log/` is still empty. However,
+    an operator can create it too, for example as a mount point. `was_opened` tells the two apart:
+    it is the result of `has_been_opened` before this process took the lock.
+    """
+    problem = (
+        f"{directory}: neither vote.a nor vote.b is readable, so this node may have lost a vote. "
+        f"Nothing was changed. {ADVICE}"
+    )
+    if has_entries(fs, directory):
+        raise CorruptionError(problem)
+    if was_opened and fs.exists(f"{directory}/log"):
+        raise CorruptionError(
+            f"{problem}. If this node has never started successfully, remove the files lock, "
+            "vote.a and vote.b"
+        )
 
 
 def check_owner(directory: str, found: Identity, expected: Identity) -> None:

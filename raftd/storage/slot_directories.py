@@ -15,6 +15,7 @@ from random import Random
 from raftd.common.addresses import SLOTS
 from raftd.errors import ADVICE, CorruptionError, StorageError
 from raftd.storage.diverged_copy import move_copies
+from raftd.storage.directory_owner import has_been_opened, has_entries
 from raftd.storage.filesystem import FileSystem, RealFileSystem
 from raftd.storage.segment_format import new_id
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
@@ -48,7 +49,7 @@ class SlotDirectories:
             for name in self._fs.names(self._parent)
             if name.isdecimal()
             and int(name) % SLOTS == self._slot
-            and {*VOTE_FILES, "log"}.intersection(self._fs.names(f"{self._parent}/{name}"))
+            and self._has_had_node(f"{self._parent}/{name}")
         ]
         if len(found) > 1:
             raise StorageError(
@@ -56,6 +57,13 @@ class SlotDirectories:
                 "elsewhere"
             )
         return found[0] if found else None
+
+    def _has_had_node(self, directory: str) -> bool:
+        """Return whether a directory has a vote file, or may have lost it."""
+        fs, names = self._fs, self._fs.names(directory)
+        if "log" in names:
+            return has_been_opened(fs, directory) or has_entries(fs, directory)
+        return any(name in names for name in VOTE_FILES)
 
     def read_identity(self) -> Identity | None:
         """Return the identity of the slot's node, or None if the slot needs a new id."""
@@ -105,8 +113,7 @@ class SlotDirectories:
         old = self.find()
         if old is not None and self.read_identity() is None:
             owner = VoteFile(self._fs, old).read() or Identity()
-            has_entries = self._fs.names(f"{old}/log") or self._fs.names(f"{old}/snap")
-            if owner.is_retired and not has_entries:
+            if owner.is_retired and not has_entries(self._fs, old):
                 # Deleting in place could leave a log without a vote file after a crash.
                 self._fs.rename(old, f"{self._new}/unused")
             else:
@@ -120,7 +127,10 @@ class SlotDirectories:
         # This replaces both copies of the record of an earlier, interrupted assignment.
         VoteFile(self._fs, self._new).write(identity)
         self._fs.sync_directory(self._new)
-        self._fs.rename(self._new, f"{self._parent}/{identity.node}")
+        target = f"{self._parent}/{identity.node}"
+        if self._fs.exists(f"{target}/log") and not self._has_had_node(target):
+            self._fs.remove_directory(f"{target}/log")  # a rename replaces only an empty directory
+        self._fs.rename(self._new, target)
         self._fs.sync_directory(self._parent)
         self._fs.unlock(f"{self._new}/lock")
 

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from raftd.common.clock import Clock
 from raftd.common.histogram import LATENCIES, Histogram
 from raftd.common.note import Note
-from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import ENTRY_OVERHEAD_BYTES, Entry, Snapshot, total_bytes
 from raftd.raft.ready import NO_BASE, Base, Persist
@@ -29,7 +28,12 @@ from raftd.storage.consistency import (
     find_voters,
     recover_log,
 )
-from raftd.storage.directory_owner import check_owner, check_snapshot
+from raftd.storage.directory_owner import (
+    check_never_voted,
+    check_owner,
+    check_snapshot,
+    has_been_opened,
+)
 from raftd.storage.disk_worker import Worker, run_operation
 from raftd.storage.diverged_copy import keep_copy
 from raftd.storage.file_check import FileCheck, describe_damage
@@ -162,10 +166,11 @@ class Store:
         discards an uncertain log tail and starts anyway, because no other node has a copy.
         """
         self._fs.make_directory(self.directory)
+        was_opened = has_been_opened(self._fs, self.directory)
         self._fs.lock(f"{self.directory}/lock")
         try:
             identity = self._vote.read()
-            opened = self._create() if identity is None else self._recover(identity)
+            opened = self._create(was_opened) if identity is None else self._recover(identity)
             if self._fs.make_private(self.directory):
                 text = f"{self.directory} was accessible to other users; restricted it to the owner"
                 opened.notes.append(Note(text, is_warning=True))
@@ -175,14 +180,8 @@ class Store:
             self._fs.unlock(f"{self.directory}/lock")
             raise
 
-    def _create(self) -> Opened:
-        # R1: a node that may have lost a vote must not vote again. `log/` is created last, so
-        # without it and without a snapshot, the node has never voted.
-        if self._fs.exists(f"{self.directory}/log") or self._fs.names(self.snapshots.directory):
-            raise CorruptionError(
-                f"{self.directory}: neither vote.a nor vote.b is readable, "
-                f"so this node may have lost a vote. Nothing was changed. {ADVICE}"
-            )
+    def _create(self, was_opened: bool) -> Opened:
+        check_never_voted(self._fs, self.directory, was_opened)
         self.identity = replace(self.identity, incarnation=1, directory_id=self._new_id())
         self._vote.write(self.identity)
         self._fs.sync_directory(self.directory)

@@ -232,9 +232,9 @@ def test_node_starts_beside_a_foreign_directory(tmp_path, directory, name):
 def test_lost_and_found_is_neither_earlier_data_nor_part_of_a_copy(tmp_path):
     machine, copies = Machine(), []
     (tmp_path / "snap/lost+found").mkdir(parents=True)
+    (tmp_path / "log/lost+found").mkdir(parents=True)
     machine.store = new_store(machine, RealFileSystem(), str(tmp_path), Identity(1, "t", (1,)), 1)
     machine.store.open()
-    (tmp_path / "log/lost+found").mkdir()
     machine.store.keep_copy(copies.append)
     machine.write([entry(1)])
     machine.store.close(lambda: None)

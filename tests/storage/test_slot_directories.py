@@ -51,9 +51,20 @@ def test_emptied_directory_does_not_keep_its_id(restart, tmp_path):
         path.unlink()
     assert restart().read_identity() is None
     assert restart().prepare(RANDOM).directory_id != before.directory_id
-    (tmp_path / "2/log").mkdir()
+
+
+@pytest.mark.parametrize("trace", ["lock", "log/segment"])
+def test_directory_that_has_lost_its_vote_files_is_refused(restart, tmp_path, trace):
+    (tmp_path / "2/log").mkdir(parents=True)
+    (tmp_path / "2" / trace).touch()
     with pytest.raises(StorageError, match="vote"):
         restart().read_identity()
+
+
+def test_empty_log_directory_is_no_earlier_node(restart, tmp_path):
+    (tmp_path / "2/log").mkdir(parents=True)
+    assert restart().read_identity() is None
+    assert assign(restart(), 2) == restart().read_identity()
 
 
 def test_data_of_removed_node_is_kept_while_it_waits(restart, tmp_path):

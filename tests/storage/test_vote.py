@@ -9,9 +9,11 @@ import msgspec
 import pytest
 
 from raftd.errors import CorruptionError
+from raftd.lab.sim.cluster import SimCluster
 from raftd.raft.ready import HardState
+from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.vote import ClockReadings, Identity, VoteFile, decode_slot, encode_slot
-from tests.storage.harness import DATA, Machine, PowerFailure, working
+from tests.storage.harness import DATA, Machine, PowerFailure, new_store, working
 
 
 def test_r01_term_and_vote_are_one_record():
@@ -133,6 +135,28 @@ def test_r01_node_does_not_start_with_two_damaged_vote_slots():
         machine.disk.files[f"{DATA}/{slot}"].cached[30] ^= 1
     with pytest.raises(CorruptionError, match="may have lost a vote"):
         machine.start()
+
+
+def test_r01_node_that_voted_before_its_first_entry_needs_a_vote_file(tmp_path):
+    machine, owner = Machine(), Identity(1, "t", (1, 2, 3))
+    (tmp_path / "log").mkdir()
+    machine.store = new_store(machine, RealFileSystem(), str(tmp_path), owner, 1)
+    machine.store.open()
+    machine.write(state=HardState(4, 2))
+    machine.store.close(lambda: None)
+    assert not list((tmp_path / "log").iterdir())
+    for slot in ("vote.a", "vote.b"):
+        (tmp_path / slot).unlink()
+    with pytest.raises(CorruptionError, match="may have lost a vote"):
+        new_store(machine, RealFileSystem(), str(tmp_path), owner, 2).open()
+
+
+def test_new_nodes_with_empty_log_directories_form_a_cluster():
+    cluster = SimCluster(3)
+    for node, disk in cluster.disks.items():
+        disk.make_directory(f"data/{node}/log")
+    cluster.start()
+    assert cluster.run(5_000, lambda: cluster.leader != 0)
 
 
 def test_one_vote_slot_is_complete_after_any_crash():
