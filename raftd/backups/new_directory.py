@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import time
 from collections.abc import Iterable, Iterator
@@ -14,7 +13,6 @@ import msgspec
 
 from raftd.common.passwords import hash_token, new_token
 from raftd.common.reporting import describe_jobs
-from raftd.errors import CommandRefused
 from raftd.jobs.auth.users import Token
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.write import dump
@@ -32,22 +30,6 @@ _NEW_TOKEN = "restored"
 _MAX_IDS_PER_MS = 1_000
 #: How far the clock can be behind the time of a backup without a warning.
 _CLOCK_TOLERANCE_MS = 60_000
-
-
-def resolve_target(directory: str) -> str:
-    """Return the path to which a new directory is renamed to replace `directory`.
-
-    Raises CommandRefused if that path cannot be replaced.
-    """
-    if os.path.islink(directory):  # the data belongs on the disk that the link names
-        directory = os.path.realpath(directory)
-    if os.path.ismount(directory):
-        raise CommandRefused(
-            f"{directory} is a mount point, so it cannot be replaced: mount its file system at "
-            f"{os.path.dirname(os.path.abspath(directory))}, and keep the node's files in the "
-            f"directory {os.path.basename(directory)} on it. Nothing was changed"
-        )
-    return directory
 
 
 @contextmanager

@@ -14,11 +14,11 @@ from raftd.backups.directory_state import DirectoryState
 from raftd.backups.new_directory import (
     building_directory,
     find_warnings,
-    resolve_target,
     write_file,
     write_state,
 )
 from raftd.common.peer_port import check_node_is_stopped
+from raftd.errors import CommandRefused
 from raftd.raft.messages import MemberAddress
 from raftd.raft.ready import NO_BASE
 from raftd.storage.bodies import BodyFile, body_path
@@ -57,7 +57,7 @@ def create_new_cluster(
     be missing. Raises RaftdError or OSError, in which case nothing is changed.
     """
     fs = RealFileSystem()
-    directory = resolve_target(directory)
+    directory = _resolve_target(directory)
     suffix = os.urandom(4).hex()
     kept, new = f"{directory}.before-{suffix}", f"{directory}.new-{suffix}"
     with lock_directory(fs, directory), building_directory(new):
@@ -80,6 +80,22 @@ def create_new_cluster(
     for line in find_warnings(state.machine):
         warn(line)
     return kept, meta
+
+
+def _resolve_target(directory: str) -> str:
+    """Return the path to which a new directory is renamed to replace `directory`.
+
+    Raises CommandRefused if that path cannot be replaced.
+    """
+    if os.path.islink(directory):  # the data belongs on the disk that the link names
+        directory = os.path.realpath(directory)
+    if os.path.ismount(directory):
+        raise CommandRefused(
+            f"{directory} is a mount point, so it cannot be replaced: mount its file system at "
+            f"{os.path.dirname(os.path.abspath(directory))}, and keep the node's files in the "
+            f"directory {os.path.basename(directory)} on it. Nothing was changed"
+        )
+    return directory
 
 
 def _share_body_file(file: BodyFile, directory: str, to: str) -> None:

@@ -14,7 +14,6 @@ from raftd.backups.new_directory import (
     building_directory,
     find_warnings,
     replace_tokens,
-    resolve_target,
     write_file,
     write_state,
 )
@@ -28,6 +27,7 @@ from raftd.raft.messages import MemberAddress
 from raftd.storage.bodies import body_path
 from raftd.storage.filesystem import FileSystem, RealFileSystem
 from raftd.storage.snapshots import Meta, SnapshotReader
+from raftd.storage.vote import VOTE_FILES
 
 
 def restore(
@@ -52,12 +52,9 @@ def restore(
     if not os.path.isfile(path):
         problem = "is not a regular file" if os.path.exists(path) else "does not exist"
         raise CommandRefused(f"{path} {problem}")
-    directory = resolve_target(directory)
-    if os.path.lexists(directory) and (not os.path.isdir(directory) or os.listdir(directory)):
-        raise CommandRefused(
-            f"{directory} is not empty: restore to another directory, or stop its node and move "
-            "the directory elsewhere. Nothing was changed"
-        )
+    if os.path.islink(directory):  # the data belongs on the disk that the link names
+        directory = os.path.realpath(directory)
+    _check_empty(fs, directory)
     if new_token_file is not None:
         check_does_not_exist(new_token_file)
     check_node_is_stopped(address.host, address.peer)
@@ -71,7 +68,9 @@ def restore(
             f"{path} is not encrypted: omit --passphrase-file. Nothing was changed"
         )
     source = fs if passphrase is None else EncryptedFiles(path, passphrase)
-    temporary = f"{directory}.{os.urandom(4).hex()}.restoring"
+    # An existing directory is filled instead of replaced, because it can be a mount point.
+    is_existing, name = os.path.isdir(directory), f"{os.urandom(4).hex()}.restoring"
+    temporary = f"{directory}/{name}" if is_existing else f"{directory}.{name}"
     meta, machine = _read_state(source, path, progress)
     token = replace_tokens(machine) if new_token_file is not None else None
     with building_directory(temporary), ExitStack() as rollback:
@@ -85,9 +84,11 @@ def restore(
         if new_token_file is not None and token is not None:
             write_secret(new_token_file, token)
             rollback.callback(os.unlink, new_token_file)
-        if os.path.isdir(directory):
-            os.rmdir(directory)  # fails if it is no longer empty
-        os.rename(temporary, directory)
+        if is_existing:
+            _check_empty(fs, directory, name)
+            _move_files(fs, temporary, directory, rollback)
+        else:
+            os.rename(temporary, directory)
         rollback.pop_all()
     fs.sync_directory(os.path.dirname(os.path.abspath(directory)))
     if new_token_file is not None and token is None:
@@ -95,6 +96,32 @@ def restore(
     for line in find_warnings(machine):
         warn(line)
     return meta
+
+
+def _check_empty(fs: FileSystem, directory: str, *ignored: str) -> None:
+    """Raise CommandRefused if `directory` has more than `lost+found` and an empty `log`."""
+    names, log = set(fs.names(directory)).difference(ignored), f"{directory}/log"
+    if os.path.isdir(log) and not fs.names(log):
+        names.discard("log")
+    if names or (os.path.lexists(directory) and not os.path.isdir(directory)):
+        raise CommandRefused(
+            f"{directory} is not empty: restore to another directory, or stop its node and move "
+            "the directory elsewhere. Nothing was changed"
+        )
+
+
+def _move_files(fs: FileSystem, source: str, directory: str, rollback: ExitStack) -> None:
+    """Move a new node's files into `directory`, and remove `source`.
+
+    The snapshot comes first and the vote files last, so a node refuses to start with only a part.
+    """
+    fs.make_private(directory)
+    for name in ("snap", "bodies", "log", *VOTE_FILES):
+        if not fs.exists(f"{directory}/{name}"):
+            fs.rename(f"{source}/{name}", f"{directory}/{name}")
+            rollback.callback(fs.rename, f"{directory}/{name}", f"{source}/{name}")
+            fs.sync_directory(directory)
+    fs.remove_directory(source)
 
 
 @contextmanager

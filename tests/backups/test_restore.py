@@ -132,13 +132,39 @@ def test_recover_follows_a_link_to_another_disk(directory):
     assert [str(path) for path in (directory / "disk").glob("node.*")] == [kept]
 
 
-def test_mount_point_is_refused_before_any_work(directory, monkeypatch):
+@pytest.mark.parametrize("existing", ["lost+found", "log/lost+found"])
+def test_restore_fills_a_new_volume(directory, monkeypatch, existing):
+    data = directory / "data"
+    (data / existing).mkdir(parents=True)
+    inode = data.stat().st_ino
+    monkeypatch.setattr("os.path.ismount", lambda path: path == str(data))
+    restore_backup(directory)
+    assert set(os.listdir(data)) - {"lost+found"} == {"snap", "bodies", "log", "vote.a", "vote.b"}
+    assert (data.stat().st_ino, data.stat().st_mode & 0o777) == (inode, 0o700)
+    assert (data / existing).is_dir()
+    assert recover(str(data), accept_tail=False)[-1] == "no problems found"
+    with pytest.raises(CommandRefused, match="is not empty"):
+        restore_backup(directory)
+
+
+def test_failed_restore_leaves_a_volume_empty(directory, monkeypatch):
+    def rename(self, path, to):
+        if to.endswith("vote.b"):
+            raise OSError("the disk has failed")
+        os.rename(path, to)
+
+    (directory / "data/lost+found").mkdir(parents=True)
+    monkeypatch.setattr(RealFileSystem, "rename", rename)
+    with pytest.raises(OSError, match="the disk has failed"):
+        restore_backup(directory)
+    assert os.listdir(directory / "data") == ["lost+found"]
+
+
+def test_recover_refuses_a_mount_point_before_any_work(directory, monkeypatch):
     restore_backup(directory)
     before, address = sorted(directory.rglob("*")), MemberAddress("127.0.0.1", free_ports(1)[0], 0)
     monkeypatch.setattr("os.path.ismount", lambda path: path == str(directory / "data"))
     remedy = f"is a mount point.*mount its file system at {directory},"
-    with pytest.raises(CommandRefused, match=remedy):
-        restore_backup(directory)
     with pytest.raises(CommandRefused, match=remedy):
         create_new_cluster(str(directory / "data"), 1, address, print)
     assert sorted(directory.rglob("*")) == before

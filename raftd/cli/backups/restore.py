@@ -31,7 +31,8 @@ def restore(
 ) -> None:
     """Create a new cluster from the backup FILE, with this node as its only member.
 
-    The node's data directory must be empty. The command prints instructions for starting the nodes.
+    The node's data directory must be empty, except for lost+found. The command prints instructions
+    for starting the nodes.
 
     Reserved jobs become ready; those reserved over HTTP or detached from their client, only when
     their time to run expires.
