@@ -98,7 +98,7 @@ def test_rejection_names_the_nodes_whose_disks_are_low():
         cluster.disks[node].limit_free_space(64 << 20)
     assert cluster.run(3_000, lambda: cluster[1].machine.is_disk_space_low)
     cluster.run(1_500)
-    cause = "it is low on nodes 2, 3; delete jobs or free up disk space"
+    cause = "it is low on nodes 2, 3, even for an empty queue; free up or add disk space"
     error = reject(connect(Listeners(cluster=cluster)), SMALL_PUT)
     assert cause in str(error)
     assert type(error) is api.DiskFull

@@ -94,6 +94,7 @@ class DetailedStatus(Status, frozen=True, array_like=True, tag=40):
     disputed_with: tuple[int, ...] = ()
     disk_limit_bytes: int = 0
     largest: tuple[Holder, ...] = ()
+    are_disks_too_small: bool = False
 
 
 #: The status of each node, or the reason why it is not available.
@@ -308,7 +309,12 @@ def render(results: Results, width: int, concerns: Iterable[str] = ()) -> Render
             f"nodes {format_nodes(disputed)} have different states, and no majority agrees: jobs "
             "may be lost or run twice (see `raftd docs repairs states`)"
         )
-    if any(status.space_is_scarce for status in replies):
+    if any(status.are_disks_too_small for status in replies):
+        warnings.append(
+            "new jobs are rejected: too few nodes have free disk space, even for an empty queue. "
+            "Free up or add space, or lower min_free_disk_bytes"
+        )
+    elif any(status.space_is_scarce for status in replies):
         is_upgraded = all(status.feature_level >= MEMORY_LIMIT_LEVEL for status in replies)
         warnings.append(
             "new jobs are rejected: too few nodes have free disk space"
@@ -363,9 +369,11 @@ def _node_warnings(status: DetailedStatus) -> Iterator[str]:
             "(see `raftd docs repairs states`)"
         )
     if status.is_disk_full:
+        has_jobs = any(status.jobs) or status.blocked_jobs
         yield (
             f"{node} is not ready: its disk is full ({format_size(status.free_bytes)} free). "
-            "It catches up when the queue fits again. Delete jobs or free up space"
+            "It catches up when the queue fits again. "
+            + ("Delete jobs or free up space" if has_jobs else "Free up space")
         )
     elif status.is_low_on_disk:
         yield f"{node} is low on disk space: {format_size(status.free_bytes)} free"

@@ -13,6 +13,7 @@ from raftd.jobs.capacity import admission
 from raftd.jobs.capacity.allowances import is_near_limit
 from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
 from raftd.node.peers.rollback_detection import Positions
+from raftd.node.snapshots.disk_space import TOO_SMALL_REMEDY, is_too_small
 from raftd.node.state import NodeState
 from raftd.raft.membership import format_nodes
 from raftd.schema.levels import ADMISSION_LEVEL, MEMORY_LIMIT_LEVEL
@@ -28,14 +29,20 @@ _REMEDIES: dict[Resource, str] = {
 
 
 class Shortage(NamedTuple):
-    """A resource that is used up on `nodes`. `limit_bytes` is the limit of memory."""
+    """A resource that is used up on `nodes`. `limit_bytes` is the limit of memory.
+
+    `is_too_small`: the disks lack space even for an empty queue, so deleting jobs would not help.
+    """
 
     resource: Resource
     nodes: tuple[int, ...]
     problem: str
     limit_bytes: int = 0
+    is_too_small: bool = False
 
     def __str__(self) -> str:
+        if self.is_too_small:
+            return f"{self.problem}, even for an empty queue; {TOO_SMALL_REMEDY} ({_MANUAL})"
         return f"{self.problem}; {_REMEDIES[self.resource]}"
 
 
@@ -89,7 +96,9 @@ class OverloadMonitor:
             problem += " or memory"
         elif nodes:
             problem += f": it is low on node{'s' * (len(nodes) > 1)} {format_nodes(nodes)}"
-        return Shortage("disk", nodes, problem)
+        machine = self._node.machine
+        is_small = is_too_small(self._node.config, machine.space.disk_limit_bytes)
+        return Shortage("disk", nodes, problem, is_too_small=is_small or not machine.jobs)
 
     def explain_rejection(self, reply: OutOfMemory) -> NoSpace:
         """Describe the cause of a reply, followed by any other current shortage."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftd.limits import TICK_MS
+from raftd.node.config import NodeConfig
 from raftd.node.state import NodeState
 from raftd.raft.messages import Snapshot, total_bytes
 
@@ -34,6 +35,16 @@ _LIMIT_STEP = 1 / 8
 _LIMIT_TICKS = 1_000 // TICK_MS
 
 DISK_FULL = "the disk is full"
+TOO_SMALL_REMEDY = "free up or add disk space, or lower min_free_disk_bytes"
+
+
+def is_too_small(config: NodeConfig, disk_limit_bytes: int) -> bool:
+    """Return whether disks with this limit stay low even with an empty queue. 0 is unknown."""
+    return 0 < disk_limit_bytes * _COPIES < (FREE_DISK_FACTOR - 1) * _find_reserved_bytes(config)
+
+
+def _find_reserved_bytes(config: NodeConfig) -> int:
+    return max(config.min_free_disk_bytes, 2 * config.limits.segment_bytes, 4 * _MIN_RESTART_BYTES)
 
 
 class DiskSpaceMonitor:
@@ -43,9 +54,7 @@ class DiskSpaceMonitor:
         #: The last known state is preserved across restarts.
         self.is_low = node.machine.is_disk_space_low
         #: The space reserved for the log: the configured minimum, but at least two segments.
-        self.reserved_bytes = max(
-            node.config.min_free_disk_bytes, 2 * node.store.segment_bytes, 4 * _MIN_RESTART_BYTES
-        )
+        self.reserved_bytes = _find_reserved_bytes(node.config)
         self._node = node
         self._restart_bytes = self._transfer_bytes = 0
         #: The space for the snapshot that is being written, or 0, and the log's limit meanwhile.
@@ -88,7 +97,16 @@ class DiskSpaceMonitor:
         limit_bytes = max(1, (store.free_bytes + own_bytes - self.reserved_bytes) // _COPIES)
         step_bytes = _LIMIT_STEP * max(limit_bytes, self.reserved_bytes // 8)
         if not node.disk_limit_bytes or abs(limit_bytes - node.disk_limit_bytes) > step_bytes:
+            was_too_small = is_too_small(node.config, node.disk_limit_bytes)
             node.disk_limit_bytes = limit_bytes
+            if is_too_small(node.config, limit_bytes) and not was_too_small:
+                text = (
+                    f"the disk is too small: this node can use "
+                    f"{(store.free_bytes + own_bytes) >> 20} MiB of it, but needs "
+                    f"{int(self.reserved_bytes * FREE_DISK_FACTOR) >> 20} MiB even for an empty "
+                    f"queue; {TOO_SMALL_REMEDY} (see `raftd docs limits low-disk-space`)"
+                )
+                node.note(text, is_warning=True)
 
     def _count_free_bytes(self) -> int:
         """Return the free space that remains after the writes in progress."""
@@ -126,10 +144,11 @@ class DiskSpaceMonitor:
         if is_full == room.is_full:
             return
         room.is_full = is_full
+        remedy = "Delete jobs or free up space" if node.machine.jobs else "Free up space"
         text = (
             f"{DISK_FULL} ({node.store.free_bytes >> 20} MiB free): this node stores no entries "
-            "and closes the connections of its clients until the queue fits again. Delete jobs or "
-            "free up space (see `raftd docs repairs`)"
+            f"and closes the connections of its clients until the queue fits again. {remedy} "
+            "(see `raftd docs repairs`)"
             if is_full
             else "the disk is no longer full: this node stores entries again"
         )

@@ -119,7 +119,8 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     limit, or 0. `largest` is empty unless a limit is near or data has been evicted.
 
     `is_diverged` means that the node is being rebuilt. `disputed_with` are the nodes with another
-    state, while no majority agrees.
+    state, while no majority agrees. `are_disks_too_small` means that puts are rejected for lack of
+    disk space, and that deleting jobs would not help.
     """
 
     count: int
@@ -139,6 +140,7 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     disputed_with: Annotated[tuple[int, ...], Since(10)] = ()
     disk_limit_bytes: Annotated[int, Since(10)] = 0
     largest: Annotated[tuple[Holder, ...], Since(10)] = ()
+    are_disks_too_small: Annotated[bool, Since(11)] = False
 
 
 class ScrubRequest(BaseRequest, frozen=True, tag=41):

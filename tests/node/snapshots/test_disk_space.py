@@ -8,6 +8,7 @@ import pytest
 from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import Limits
 from raftd.node.snapshots import idle
+from raftd.node.state import NodeState
 from raftd.raft.admin_results import DONE, AdminResult
 from raftd.raft.messages import EntryKind, InstallSnapshot, Snapshot, TransferLeadership
 from raftd.schema import commands as c
@@ -476,3 +477,35 @@ def test_tracebacks_do_not_fill_the_disk():
             perform(cluster, client, failure)
         assert scarce(cluster) == {False}
     assert cluster[1].machine.counts.delayed == 600
+
+
+@pytest.mark.parametrize(("size_mib", "warnings"), [(200, 1), (300, 1), (340, 0)])
+def test_disk_that_is_too_small_is_named_once_at_startup(monkeypatch, size_mib, warnings):
+    notes = []
+    monkeypatch.setattr(NodeState, "note", lambda self, text, is_warning=False: notes.append(text))
+    cluster = SimCluster(1)
+    cluster.disks[1].limit_free_space(size_mib << 20)
+    cluster.start()
+    for milliseconds in (200, 3_000):
+        cluster.run(milliseconds)
+        found = [text for text in notes if text.startswith("the disk is too small")]
+        assert len(found) == warnings
+    assert all("needs 320 MiB even for an empty queue" in text for text in found)
+
+
+@pytest.mark.parametrize(("size_mib", "helps"), [(3, False), (8, True)])
+def test_deleting_jobs_is_advised_only_if_it_helps(size_mib, helps):
+    cluster = SimCluster(1, limits=Limits(segment_bytes=64 << 10))
+    cluster.config = msgspec.structs.replace(cluster.config, min_free_disk_bytes=2_560 << 10)
+    cluster.disks[1].limit_free_space(size_mib << 20)
+    cluster.start()
+    assert cluster.run(5_000, lambda: cluster.leader != 0)
+    client = Client(cluster, 1)
+    while not cluster[1].machine.is_disk_space_low and len(client.results) < 200:
+        client.put(bytes(60_000))
+        cluster.run(100)
+    assert cluster[1].machine.jobs
+    assert ("delete jobs" in str(cluster[1].overload.disk)) is helps
+    for id in list(cluster[1].machine.jobs):
+        client.submit(c.Delete(client.session.number, id))
+    assert cluster.run(30_000, lambda: scarce(cluster) == {False}) is helps
