@@ -32,7 +32,7 @@ from raftd.pki.handshake import (
 )
 from raftd.pki.pem import read_certificates, read_crls, read_private_key
 from raftd.pki.revocations import CertificateId, Revocations, identify
-from raftd.pki.uris import is_node, node_uri
+from raftd.pki.uris import find_user, is_node, node_uri
 
 _PEM = serialization.Encoding.PEM
 #: Ciphers for TLS 1.2 with forward secrecy and authenticated encryption, as in TLS 1.3.
@@ -339,3 +339,8 @@ def find_common_name(certificate: x509.Certificate) -> str:
     """Return the common name of the certificate, or "" if it has none."""
     names = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
     return str(names[0].value) if names else ""
+
+
+def find_certified_user(cluster: str, certificate: x509.Certificate) -> str:
+    """Return the user that a client's certificate names: in a URI, or else as its common name."""
+    return find_user(cluster, find_uris(certificate)) or find_common_name(certificate)

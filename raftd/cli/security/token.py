@@ -5,12 +5,15 @@ from __future__ import annotations
 import re
 
 import click
+from msgspec.structs import replace
 
-from raftd.cli.security.access_requests import change_access
+from raftd.cli.security.access_requests import change_access, request_users
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
+from raftd.cli.security.known_credentials import describe_credentials, find_certificate_paths
 from raftd.cli.security.shared_options import force_option, out_option
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.times import UNITS_S
+from raftd.common.reporting import printable
 from raftd.schema.users import AddToken, RemoveToken
 
 
@@ -49,10 +52,14 @@ def token_create(
     """Create a token for USER and print it.
 
     The token cannot be shown again, because the cluster stores only its hash. NAME defaults to
-    "first".
+    "first". The command also lists the user's other credentials on standard error.
     """
+    others = _list_others(cluster, user, name)
     with issue_token(out) as digest:
         change_access(cluster, AddToken(user, name, digest, expires))
+    if others:
+        heading = f"Even without this token, these credentials identify user {user}:"
+        click.echo(f"{heading}\n{others}", err=True)
 
 
 @token.command("revoke", short_help="Revoke a token.")
@@ -63,6 +70,19 @@ def token_create(
 def token_revoke(user: str, name: str, force: bool, cluster: ClusterClient) -> None:
     """Revoke the token NAME of USER. Connections that use it are logged out.
 
-    NAME defaults to "first".
+    NAME defaults to "first". The user's other credentials stay valid, and the command lists them on
+    standard error.
     """
+    others = _list_others(cluster, user, name)  # the change can end this command's own login
     change_access(cluster, RemoveToken(user, name), force=force)
+    if others:
+        heading = f"The token is revoked. These credentials still identify user {user}:"
+        click.echo(f"{heading}\n{others}", err=True)
+
+
+def _list_others(cluster: ClusterClient, user: str, name: str) -> str:
+    """Return an indented list of the user's valid credentials, without the token `name`."""
+    (found,) = request_users(cluster, user)
+    tokens = [token for token in found.tokens if token.name != name and token.left_ms != 0]
+    lines = describe_credentials(replace(found, tokens=tokens), find_certificate_paths(cluster))
+    return "\n".join(f"    {printable(line)}" for line in lines)

@@ -13,11 +13,15 @@ from msgspec.structs import asdict, replace
 from raftd.cli.security import roles
 from raftd.cli.security.access_requests import change_access, request_users
 from raftd.cli.security.client_files import format_export, issue_credentials
+from raftd.cli.security.known_credentials import (
+    CertificatePaths,
+    describe_credentials,
+    find_certificate_paths,
+)
 from raftd.cli.security.shared_options import force_option
 from raftd.cli.support.argument_types import read_secret
 from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, with_aliases
-from raftd.cli.support.times import format_span
 from raftd.common.diagnostics import warn
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
 from raftd.errors import CommandRefused
@@ -150,8 +154,12 @@ def user_remove(name: str, force: bool, cluster: ClusterClient) -> None:
 @admin_options()
 @json_rows("array")
 def user_list(name: str | None, cluster: ClusterClient, form: JsonFormat | None) -> None:
-    """List all users, or the user NAME, with grants, credentials and quotas."""
-    _show_users(request_users(cluster, name or ""), form)
+    """List all users, or the user NAME, with grants, credentials and quotas.
+
+    The cluster has no list of certificates. The table shows the valid certificates next to the CA
+    certificate of the URL, and --json omits them. Other certificates can exist.
+    """
+    _show_users(cluster, request_users(cluster, name or ""), form)
 
 
 @user.command("whoami", short_help="Show the current user.")
@@ -163,24 +171,24 @@ def whoami(cluster: ClusterClient, form: JsonFormat | None) -> None:
     if not users and form is None:
         click.echo("the cluster has no users: all clients have full access")
     else:
-        _show_users(users, form)
+        _show_users(cluster, users, form)
 
 
-def _show_users(users: list[UserInfo], form: JsonFormat | None) -> None:
+def _show_users(cluster: ClusterClient, users: list[UserInfo], form: JsonFormat | None) -> None:
     if form is not None:
         print_rows(map(_user_fields, users), form)
     else:
         headings = ("user", "granted", "denied", "credentials", "quota")
-        print_table(headings, map(_user_row, users))
+        certificates = find_certificate_paths(cluster)
+        print_table(headings, (_user_row(user, certificates) for user in users))
 
 
-def _user_row(user: UserInfo) -> list[str]:
-    password = ["password"] if user.has_password else []
+def _user_row(user: UserInfo, certificates: CertificatePaths) -> list[str]:
     return [
         user.name,
         _describe_grants(user.grants, is_denied=False),
         _describe_grants(user.grants, is_denied=True),
-        "\n".join(password + [_describe_token(token.name, token.left_ms) for token in user.tokens]),
+        "\n".join(describe_credentials(user, certificates)),
         "\n".join(_describe_quota(user.quota)),
     ]
 
@@ -199,12 +207,6 @@ def _user_fields(user: UserInfo) -> dict[str, object]:
         ],
         "quota": asdict(user.quota),
     }
-
-
-def _describe_token(name: str, left_ms: int | None) -> str:
-    if left_ms is None:
-        return f"token {name}"
-    return f"token {name}, {format_span(left_ms)} left" if left_ms else f"token {name}, expired"
 
 
 def _describe_grants(grants: list[Grant], is_denied: bool) -> str:

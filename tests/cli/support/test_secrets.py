@@ -15,9 +15,8 @@ from raftd.common import exit_signals
 from raftd.common.passwords import hash_token, new_token
 from raftd.errors import CommandRefused, NoReply
 from raftd.raft.admin_results import AdminOutcome
-from raftd.schema.replies import AccessRefused
-from raftd.schema.users import AddToken
-from raftd.wire.client import Failed, UsersFound, WhoAmIRequest
+from raftd.schema.users import AddToken, Quota
+from raftd.wire.client import Failed, UserInfo, UsersFound, UsersRequest, WhoAmIRequest
 
 
 def test_secret_is_the_first_line_of_the_file(tmp_path):
@@ -66,9 +65,7 @@ def test_password_that_clients_could_not_use_is_rejected(password, problem, tmp_
 def test_error_does_not_contain_a_token_given_as_user_name(monkeypatch):
     token = new_token()
     monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
-    monkeypatch.setattr(
-        ClusterClient, "request", lambda *_: AccessRefused(reason="no-user", user=token)
-    )
+    monkeypatch.setattr(ClusterClient, "request", lambda *_: UsersFound([], False))
     done = CliRunner().invoke(main, ["token", "revoke", "--force", token])
     assert done.output == "raftd: user raftd-[redacted] does not exist\n"
 
@@ -84,6 +81,9 @@ def issue_token(request, monkeypatch):
         def send_request(message):
             if isinstance(message, WhoAmIRequest):
                 return SimpleNamespace(reply=UsersFound([], False))
+            if isinstance(message, UsersRequest):
+                root = UserInfo("root", False, [], [], Quota())
+                return SimpleNamespace(reply=UsersFound([root], False))
             digests.extend(item.digest for item in message.changes if isinstance(item, AddToken))
             if isinstance(reply, Exception):
                 raise reply

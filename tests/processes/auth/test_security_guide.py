@@ -1,4 +1,4 @@
-"""Follow the procedures of docs/security.md and its reference, and connect after each step.
+"""Follow the procedures of the security guides and their reference, and connect after each step.
 
 Each node and client has its own directory, which receives only the files that the guide names.
 `tests/documents` runs the commands that connect clients.
@@ -10,7 +10,10 @@ import re
 import shlex
 import shutil
 import signal
+import socket
+import ssl
 import subprocess
+from contextlib import ExitStack
 
 import pytest
 import yaml
@@ -19,8 +22,9 @@ from raftd.client import Client
 from raftd.client.admin_connection import AdminConnection, NodeNotListening
 from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
-from raftd.errors import NodeUnreachable
+from raftd.errors import LoginFailed, NodeUnreachable, RaftdError
 from raftd.testing.local_cluster import LocalCluster, wait_for
+from raftd.wire.client import WhoAmIRequest
 from tests import forks
 from tests.paths import ROOT
 
@@ -246,3 +250,80 @@ def test_switch_a_running_cluster_to_tls_and_back(tmp_path):
         site.put()
         configure(plain)
         site.put()
+
+
+def test_lost_laptop_is_locked_out_while_the_application_keeps_working(site, monkeypatch):
+    guide = (ROOT / "docs/users.md").read_text()
+    equip, lose = guide.split("## Give temporary")[1].split("\n## ")[0].split("laptop is lost")
+    addresses = [site.address(node, "client") for node in site.nodes]
+    hosts = ",".join(f"{host}:{port}" for host, port in addresses)
+    query = "ca=tls/ca.pem&certificate=tls/operator.pem&key=tls/operator.key"
+    monkeypatch.setenv("RAFTD_URL", f"raftds://{hosts}?{query}")
+
+    def run(line):
+        result = forks.run(*shlex.split(line), cwd=site.directory)
+        assert result.returncode == 0, (line, result.stderr)
+        return result.stdout + result.stderr
+
+    def find_commands(text):
+        return re.findall(r"(?m)^(?:\$ )?(raftd .*)", text)
+
+    init, add = find_commands(guide)[:2]
+    run(init)
+    application_url = re.search("raftds://[^']*", run(add))[0]
+    run("raftd grant mailer put mail")
+    run("raftd token create mailer ci --out ci.token")
+    url, created = map(run, find_commands(equip))
+    assert created.endswith("user mailer:\n    token ci\n    certificate mailer.pem\n")
+    assert "certificate mailer.pem" in run("raftd user list mailer")
+
+    laptop, paths = site.directory / "laptop", re.findall(r"=([^&\s]+)", url)
+    (laptop / "tls").mkdir(parents=True)
+    for path in (*paths, *re.findall(r"Copy `(\S+)`", equip)):
+        shutil.copy(site.directory / path, laptop / path)
+    monkeypatch.chdir(laptop)
+    laptop_url = url.strip() + re.search(r"append `(\S+)`", equip)[1]
+    files, token = TlsFiles(*paths), (laptop / "mailer.token").read_text().strip()
+    context = ssl.create_default_context(cafile=files.ca)
+    context.load_cert_chain(files.certificate, files.key)
+
+    with ExitStack() as stack:
+        application = stack.enter_context(Client(application_url, timeout=20))
+        client = stack.enter_context(Client(laptop_url, timeout=3))
+        assert application.put("mail", "")
+        assert client.put("mail", "")
+        lines = []
+        for node in site.nodes:
+            plain = socket.create_connection(site.address(node, "line"), 20)
+            secure = stack.enter_context(context.wrap_socket(plain, server_hostname="localhost"))
+            lines.append(stack.enter_context(secure.makefile("rwb", buffering=0)))
+
+        def send(command):
+            """Return the reply of each node to the laptop's open connections."""
+            for line in lines:
+                line.write(f"{command}\r\n".encode())
+            return {line.readline().strip() for line in lines}
+
+        assert send(f"auth mailer {token}") == {b"AUTHORIZED"}
+        assert send("use mail") == {b"USING mail"}
+
+        revoke_token, revoke_certificate = find_commands(lose)
+        assert run(revoke_token).endswith(created[created.rindex("identify user") :])
+        assert send("put 0 0 9 0\r\n") == {b"NOT_AUTHORIZED"}
+        with pytest.raises(RaftdError, match=r"auth"):
+            client.put("mail", "")
+        for address in addresses:  # the certificate alone is not enough
+            with pytest.raises(LoginFailed), AdminConnection(address, 20, files) as connection:
+                connection.send_request(WhoAmIRequest(1))
+
+        run(revoke_certificate)
+        site.follow(lose.split("```")[-1])
+        for node in site.nodes:
+            wait_for(lambda n=node: "connections with revoked certificates" in site.log(n))
+        site.assert_refused(files)
+        assert application.put("mail", "")
+
+    with Client(f"{application_url.split('&user')[0]}&token={site.directory}/ci.token") as queue:
+        assert queue.put("mail", "")
+    run("raftd tls revoke tls/mailer.pem --config cluster.yaml")
+    assert run("raftd token revoke mailer ci").endswith("mailer:\n    certificate, if issued\n")
