@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.client.calls.base import Call
+from raftd.schema import operations as o
 from tests.browser.conftest import get_origin
 from tests.browser.harness import confirm, press, wait_for_message, wait_for_tile
 
@@ -34,6 +36,25 @@ def test_dead_jobs_of_one_kind_can_be_listed_replayed_and_deleted(cluster, queue
     confirm(page, "Delete 1 job")
     wait_for_message(page, "Deleted 1 job.")
     assert (queue.stats("kinds").ready, queue.stats("kinds-dead").ready) == (2, 1)
+
+
+def test_replay_is_offered_only_for_jobs_that_can_exist(cluster, queue, open_page):
+    queue.put("discarded", "waits", delay=3_000)
+    queue.put("discarded", "x")
+    job = queue.reserve("discarded")
+    report = o.AttemptReport("failed", error="KeyError: discarded")  # as Celery sends it
+    queue._call(Call(o.Delete([(job.id, job.token)], reports={job.id: report}), object, str))
+    queue.put("discarded", "y")
+    queue.reserve("discarded").fail("OSError: retried", delay=3_000)
+    page = open_page(get_origin(cluster, 1), "#/tube/discarded")
+    discarded = page.locator(".errors li", has_text="KeyError")
+    discarded.get_by_text("cannot be replayed").wait_for()
+    page.locator(".errors li", has_text="OSError").wait_for()
+    assert page.locator(".errors button").count() == 0
+    queue.put("discarded", "z")
+    queue.reserve("discarded").bury()
+    page.get_by_role("button", name="Replay them …").first.wait_for()
+    assert discarded.get_by_role("button").count() == 0
 
 
 def test_retries_and_ended_jobs_are_listed(cluster, queue, open_page):

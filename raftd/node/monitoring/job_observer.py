@@ -200,7 +200,8 @@ class JobObserver(MeasurementListener):
             return
         if outcome == "failed" or error:  # a task that polls requests retries without an error
             changes.failed += 1
-            self.errors.add(tube, id, report.task, report.error, report.traceback, machine.now_ms)
+            texts = report.task, report.error, report.traceback
+            self.errors.add(tube, id, *texts, machine.now_ms, is_deleted=True)
         retry = machine.jobs.get(report.retry)
         if retry is not None and retry.tube.name == tube:
             self.retries[retry.id] = report.attempts, error.encode()[:MAX_FAILED_ATTEMPT_LENGTH]

@@ -26,6 +26,7 @@ class ErrorKind(Struct, array_like=True, gc=False):
 
     `tasks` and `minutes` count them by task name and by recent minute. `job`, `error` and
     `traceback` belong to the last failure. The texts are in UTF-8, which bounds their memory.
+    `deleted` counts the failures whose job a framework has deleted, so that it cannot be replayed.
     """
 
     tube: str
@@ -40,6 +41,7 @@ class ErrorKind(Struct, array_like=True, gc=False):
     job: int = 0
     error: bytes = b""
     traceback: bytes = b""
+    deleted: int = 0
 
     def count_recent(self, now_ms: int) -> int:
         before = now_ms // _MINUTE_MS - RECENT_MINUTES
@@ -66,7 +68,16 @@ class RecentErrors:
             self._insert(kind)
             self._loaded_ms = max(self._loaded_ms, kind.last_ms)
 
-    def add(self, tube: str, job: int, task: str, error: str, traceback: str, now_ms: int) -> None:
+    def add(
+        self,
+        tube: str,
+        job: int,
+        task: str,
+        error: str,
+        traceback: str,
+        now_ms: int,
+        is_deleted: bool = False,
+    ) -> None:
         """Count a failure."""
         if now_ms <= self._loaded_ms:
             return
@@ -76,6 +87,7 @@ class RecentErrors:
             self._insert(kind := ErrorKind(tube, id, now_ms))
         self.kinds.move_to_end((tube, id))
         kind.count += 1
+        kind.deleted += is_deleted
         kind.last_ms, kind.title, kind.place, kind.job = now_ms, title, place, job
         kind.error = error.encode()[:MAX_ERROR_LENGTH]
         kind.traceback = traceback.encode()[-MAX_TRACEBACK_LENGTH:]

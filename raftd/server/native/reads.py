@@ -272,6 +272,7 @@ def describe_errors(node: NodeState, tube: str, now_ms: int) -> list[w.ErrorInfo
             dict(kind.tasks),
             kind.job,
             *kind.read_texts(),
+            kind.deleted,
         )
         for kind in node.history.errors.find(tube, now_ms)
     ]

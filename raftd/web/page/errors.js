@@ -31,9 +31,9 @@ export async function updateErrors(list) {
   update();
 }
 
-// `jobs`: the tube's list of jobs, or null if the tube does not exist. With `opensSample`, the
-// first traceback is visible.
-export function errorSection(list, jobs, opensSample) {
+// `tube` and its list of `jobs` are null if the tube does not exist. With `opensSample`, the first
+// traceback is visible.
+export function errorSection(list, tube, jobs, opensSample) {
   const { errors, problem, showsAll } = list;
   const shown = showsAll ? errors : errors.slice(0, KINDS_SHOWN);
   const showAll = () => {
@@ -49,7 +49,7 @@ export function errorSection(list, jobs, opensSample) {
       "li",
       { key: kind.id },
       describeKind(kind),
-      jobs && actions(list.name, kind, jobs),
+      actions(tube, kind, jobs),
       sample(kind, opensSample && index === 0),
     ))),
     shown.length < errors.length && h("p", {}, button(`Show all ${errors.length} kinds`, showAll)),
@@ -94,10 +94,15 @@ function sample({ job, error, traceback }, open) {
 }
 
 function actions(tube, kind, jobs) {
+  if (kind.deleted === kind.count) {
+    return quiet("The framework has deleted the failed jobs, so they cannot be replayed.");
+  }
+  // `deadLetters` is null if their number is unknown.
+  if (!tube || (!tube.dead && !tube.buried && jobs.deadLetters === 0)) return null;
   return h(
     "p",
     { class: "buttons" },
     button("List dead jobs", () => showErrorKind(jobs, kind)),
-    errorKindButtons(tube, kind),
+    errorKindButtons(tube.name, kind),
   );
 }

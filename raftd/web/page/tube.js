@@ -73,14 +73,14 @@ export function tubeView(name, cause) {
         h("p", { class: "buttons" }, putButton(name)),
         // The node remembers the past of a tube that has become empty.
         view.history.series?.added.some(Boolean) && historySection(view.history, CHARTS),
-        errorSection(view.errors, null, cause === "errors"),
+        errorSection(view.errors, null, null, cause === "errors"),
       ];
     }
     if (isResultTube(name)) return [heading, storedResults(tube, view.jobs)];
     const { policy, jobs, groups } = view;
     const findings = diagnosis(row, policy?.policy, jobs.deadLetters, groups.groups);
     const sections = [
-      ["errors", errorSection(view.errors, jobs, cause === "errors")],
+      ["errors", errorSection(view.errors, tube, jobs, cause === "errors")],
       ["groups", groupTable(groups, jobs)],
       ["history", historySection(view.history, CHARTS)],
     ];

@@ -60,7 +60,8 @@ class ErrorKindView(Struct):
 
     `title`: the error without numbers and ids. `place`: the file and function that raised it, or
     empty. `recent`: the failures in the last five minutes. `tasks`: the failures by task name, for
-    up to five names. `job`, `error` and `traceback` belong to the last failure.
+    up to five names. `job`, `error` and `traceback` belong to the last failure. `deleted`: the
+    failures whose job a framework has deleted, so that it cannot be replayed.
     """
 
     id: s.ErrorKindId
@@ -74,6 +75,7 @@ class ErrorKindView(Struct):
     job: int
     error: str
     traceback: str
+    deleted: int
 
 
 class ErrorList(Struct):
@@ -137,7 +139,10 @@ class HistoryApi(QueueApi):
                 ErrorKindView(
                     *(kind.id, kind.title, kind.place, kind.count, kind.recent),
                     *(s.format_time(kind.first_ms), s.format_time(kind.last_ms), kind.tasks),
-                    *(kind.job, kind.error, kind.traceback),
+                    job=kind.job,
+                    error=kind.error,
+                    traceback=kind.traceback,
+                    deleted=kind.deleted,
                 )
                 for kind in kinds
             ]

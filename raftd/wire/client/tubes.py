@@ -152,7 +152,8 @@ class ErrorInfo(BaseMessage, frozen=True):
     """The failed attempts with one kind of error. `first_ms` and `last_ms` are Unix time.
 
     `recent` counts the last five minutes, and `tasks` counts by task name. `job`, `error` and
-    `traceback` belong to the last failure.
+    `traceback` belong to the last failure. `deleted` counts the failures whose job a framework has
+    deleted.
     """
 
     since = 9
@@ -168,6 +169,7 @@ class ErrorInfo(BaseMessage, frozen=True):
     job: int
     error: str
     traceback: str
+    deleted: Annotated[int, Since(11)] = 0
 
 
 class ErrorsFound(BaseMessage, frozen=True, tag=68):
