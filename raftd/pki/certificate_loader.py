@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
@@ -32,7 +32,7 @@ from raftd.pki.handshake import (
 )
 from raftd.pki.pem import read_certificates, read_crls, read_private_key
 from raftd.pki.revocations import CertificateId, Revocations, identify
-from raftd.pki.uris import find_user, is_node, node_uri
+from raftd.pki.uris import find_node, find_user, is_node, node_uri
 
 _PEM = serialization.Encoding.PEM
 #: Ciphers for TLS 1.2 with forward secrecy and authenticated encryption, as in TLS 1.3.
@@ -92,12 +92,15 @@ class Certificates:
         self._next_warning = datetime.now(UTC)
         #: The certificates of connected clients and peers, by `SecureTransport`.
         self._peers: WeakKeyDictionary[Any, Chain] = WeakKeyDictionary()
+        #: The connections of clients, by the expiry time and the name of their certificate.
+        self._clients: dict[tuple[datetime, str], WeakSet[Any]] = {}
 
     def check(self) -> None:
         """Reload changed files, and log a warning once a day if a certificate is revoked or expires
         soon. Call this every `CERTIFICATE_CHECK_S` seconds."""
         self.reload()
         self._forget_sessions(limit=1)
+        self._clients = {key: found for key, found in self._clients.items() if found}
         now = datetime.now(UTC)
         expires_soon = self.expires - now < timedelta(days=CERTIFICATE_WARNING_DAYS)
         if now < self._next_warning or not (self.is_revoked or expires_soon):
@@ -119,6 +122,20 @@ class Certificates:
     def remaining_s(self) -> float:
         """Seconds until the first certificate or revocation list expires."""
         return (self.expires - datetime.now(UTC)).total_seconds()
+
+    def find_expiring(self) -> list[tuple[str | None, float]]:
+        """Return the name and the remaining seconds of each certificate that expires soon.
+
+        The name is None for this node's files, which come first. The certificates of connected
+        clients follow, starting with the earliest expiry.
+        """
+        now = datetime.now(UTC)
+        limit = now + timedelta(days=CERTIFICATE_WARNING_DAYS)
+        found: list[tuple[datetime, str | None]] = [(self.expires, None)] * (self.expires < limit)
+        for key in sorted(key for key in self._clients if key[0] < limit):
+            if any(transport.connected for transport in self._clients[key]):
+                found.append(key)
+        return [(name, (expires - now).total_seconds()) for expires, name in found]
 
     def reload(self, is_forced: bool = False) -> None:
         """Load the files if they have changed or `is_forced` is true. If they are invalid, keep the
@@ -287,6 +304,9 @@ class Certificates:
         if certificate.not_valid_after_utc < datetime.now(UTC):
             return describe_verify_error(EXPIRED)
         self._peers[transport] = chain
+        if find_node(self._cluster, find_uris(certificate)) is None:
+            key = certificate.not_valid_after_utc, find_certified_user(self._cluster, certificate)
+            self._clients.setdefault(key, WeakSet()).add(transport)
         return ""
 
 

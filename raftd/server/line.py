@@ -31,6 +31,7 @@ from raftd.server.auth.read_permissions import (
     require_used_tube,
     submit_login,
 )
+from raftd.server.auth.refusals import record_refused_jobs
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.connection import MAX_PENDING_REQUESTS, ClientConnection, ConnectionFactory
 from raftd.server.context import ServerContext
@@ -265,6 +266,7 @@ class LineProtocol(ClientConnection):
 
     def _run_replied(self, count: int, reply: Any, index: int) -> None:
         if type(reply) is r.NotAuthorized:
+            self._record_refused_puts(count)
             for _ in range(count):
                 self.refused("put")
         self._in_flight -= count - 1
@@ -324,9 +326,16 @@ class LineProtocol(ClientConnection):
     ) -> None:
         """Send the reply, and log the command if it was not authorized."""
         if type(reply) is r.NotAuthorized:
+            if verb == "put":
+                self._record_refused_puts(1)
             names = [arg for arg in args if isinstance(arg, str)]
             self.refused(" ".join([verb, *names]))
         self._replied(reply, index)
+
+    def _record_refused_puts(self, count: int) -> None:
+        session = self.node.machine.session(self.node.config.node, self.session.number)
+        if session is not None:
+            record_refused_jobs(self.permissions(), [session.used.name], count)
 
     def _send_reply(self, line: object, index: int) -> None:
         self._reply(line)  # type: ignore[arg-type]  # always bytes

@@ -6,6 +6,7 @@ import os
 import platform
 import resource
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 from raftd.jobs.capacity import budgets, largest_holders
@@ -14,9 +15,13 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.queries import Stats, job_counts
 from raftd.node.node import Node
 from raftd.server.auth.read_permissions import PermissionsGetter
+from raftd.server.auth.refusals import find_refused_puts
 from raftd.server.context import ServerContext
 from raftd.wire.client import Holder, SnapshotFailures, Status
-from raftd.wire.peer import PeerStatusReply
+from raftd.wire.peer import ExpiringCertificate, PeerStatusReply
+
+#: The maximum number of users with refused puts, and of certificates, in a node's status.
+_MAX_CLIENT_PROBLEMS = 5
 
 _COMMANDS = (
     "put",
@@ -152,6 +157,7 @@ def _find_largest(machine: StateMachine) -> Iterator[Holder]:
 def own_status(node: Node, context: ServerContext, http: str) -> PeerStatusReply:
     """Return the status to send to other members. `http` is this node's HTTP address."""
     gateway = node.machine.gateways.get(node.config.node)
+    expiring = context.certificates.find_expiring() if context.certificates is not None else []
     return PeerStatusReply(
         **_describe_node(node, context),
         clients=gateway.clients if gateway is not None else 0,
@@ -159,6 +165,11 @@ def own_status(node: Node, context: ServerContext, http: str) -> PeerStatusReply
         http=http,
         memory_bytes=node.memory_bytes,
         max_memory_bytes=node.config.max_memory_bytes,
+        refused_puts=tuple(islice(find_refused_puts(node), _MAX_CLIENT_PROBLEMS)),
+        expiring_certificates=tuple(
+            ExpiringCertificate(name, int(left_s))
+            for name, left_s in expiring[:_MAX_CLIENT_PROBLEMS]
+        ),
     )
 
 

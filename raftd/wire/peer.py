@@ -93,6 +93,30 @@ class PeerStatusRequest(msgspec.Struct, frozen=True, array_like=True, tag=33):
     """Request the status of the node. Requires feature level 6."""
 
 
+class RefusedPuts(msgspec.Struct, frozen=True, array_like=True):
+    """The jobs that a node has recently refused, because `user` lacks the right on `tubes`.
+
+    The ages are those of the first and the last refusal.
+    """
+
+    since = 11
+
+    user: str
+    tubes: list[str]
+    jobs: int
+    first_age_s: int
+    last_age_s: int
+
+
+class ExpiringCertificate(msgspec.Struct, frozen=True, array_like=True):
+    """The certificate of a connected client, or the node's own files if `name` is None."""
+
+    since = 11
+
+    name: str | None
+    left_s: int
+
+
 class PeerStatusReply(msgspec.Struct, frozen=True, array_like=True, tag=34):
     """Status of a node. Sizes are in bytes. Newer nodes can send more fields.
 
@@ -121,6 +145,8 @@ class PeerStatusReply(msgspec.Struct, frozen=True, array_like=True, tag=34):
     http: str
     memory_bytes: Annotated[int | None, Since(8)] = None
     max_memory_bytes: Annotated[int | None, Since(8)] = None
+    refused_puts: Annotated[tuple[RefusedPuts, ...], Since(11)] = ()
+    expiring_certificates: Annotated[tuple[ExpiringCertificate, ...], Since(11)] = ()
 
 
 class BodyRequest(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):

@@ -101,11 +101,23 @@ def test_worst_concerns_come_first_and_stored_results_are_none():
     down = 6 - cluster.leader - page.node.config.node
     cluster.crash(down)
     assert list_concerns(page) == [
-        f"node {down} node-down",
         "tube large full no-workers",
         "tube small full no-workers",
+        f"node {down} node-down",
         "tube waiting no-workers",
     ]
+
+
+def test_lost_jobs_outrank_failures_whose_retries_succeed():
+    cluster, page = open_page(1)
+    run(cluster, c.SetPolicies(0, [PolicyChange("codes", Policy(ttl_ms=100))]))
+    put(cluster, "codes", 2)
+    put(cluster, "partner", 10)
+    for id in range(3, 13):
+        attempt = (c.ReserveJob(0, id), c.Perform(0, o.Fail([(id, 0)], error="503")))
+        run(cluster, *attempt * 3, c.ReserveJob(0, id), c.Delete(0, id))
+    page.sample()
+    assert list_concerns(page) == ["tube codes lost", "tube partner failures"]
 
 
 def test_open_overview_follows_changes():

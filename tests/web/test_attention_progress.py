@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import re
 from functools import partial
 from types import SimpleNamespace
 
 import pytest
 from msgspec import msgpack
+from msgspec.structs import replace
 from twisted.internet.task import Clock
 
 from raftd.node.monitoring.history import NodeHistory, SavedPart
@@ -195,7 +197,7 @@ INCIDENTS = [
     (serve_half, {"ttl_ms": 25_000}, "warning lost", "29 jobs expired"),
     (release_forever, {}, "warning stuck", "after 30 attempts"),
     (snooze_every_job, {}, "warning stuck", "No job has finished for 9 min: 10 unfinished."),
-    (retry_a_task_forever, {}, "warning stuck", "after 30 attempts in 30 min. Last error: E"),
+    (retry_a_task_forever, {}, "warning stuck", "after 30 attempts in 29 min. Last error: E"),
     (fail_rarely, {}, "warning failures", "7 of 8 attempts failed"),
     (back_off, {"backoff_ms": (1, 1, DAY_MS)}, "warning stuck", "Last error: E"),
 ]
@@ -210,6 +212,95 @@ def test_incident_is_named_also_after_a_restart(stage, policy, worst, text):
         assert f"{symptom.level} {symptom.kind}" == worst
         assert text in f"{symptom.text} {symptom.detail}"
         scene.restart()
+
+
+@pytest.mark.parametrize(("stage", "policy", "worst", "text"), INCIDENTS)
+def test_advised_max_wait_does_what_the_advice_says(stage, policy, worst, text):
+    scene = Scene(**policy)
+    stage(scene)
+    before = scene.examine()[0]
+    is_about_time = before.kind in ("no-workers", "stalled", "late", "stuck")
+    assert bool(before.advice) == (is_about_time or worst == "warning lost")
+    if before.advice:
+        (wait_s,) = re.findall(r"`raftd tube set t --update max_wait_s=(\d+)`", before.advice)
+        changed = replace(Policy(**policy), max_wait_ms=int(wait_s) * 1000)
+        scene.run(c.SetPolicies(7, [PolicyChange("t", changed)]))
+        levels = [symptom.level for symptom in scene.examine() if symptom.kind == before.kind]
+        assert levels == ["notice"] * ("notice" in before.advice)
+
+
+@pytest.mark.parametrize("period_min", [15, 1_440])
+def test_digest_is_critical_only_if_its_worker_stays_away(period_min):
+    scene, levels = Scene(), set()
+
+    def fill():
+        for _ in range(5):
+            scene.repeat(scene.add, minutes=period_min // 5, every=period_min // 5)
+            levels.update(symptom.level for symptom in scene.examine())
+
+    for _ in range(3):
+        levels.clear()
+        fill()
+        for _ in range(5):
+            scene.complete()
+        scene.sample()
+    assert levels == {"warning"}
+    for _ in range(3):
+        fill()
+    assert "critical" in levels
+
+
+@pytest.mark.parametrize(
+    ("policy", "levels"),
+    [
+        ({"rate": 17}, {"notice"}),
+        ({"rate": 17, "max_wait_ms": 600_000}, {"warning"}),
+    ],
+    ids=["at the limit", "beyond max_wait_s"],
+)
+def test_tube_that_obeys_its_rate_limit_raises_no_alarm(policy, levels):
+    scene = Scene(**policy)
+    scene.add(100)
+    scene.repeat(lambda: scene.add(5), scene.complete)
+    assert {symptom.level for symptom in scene.examine()} == levels
+
+
+def test_rate_limit_does_not_excuse_workers_that_are_slower():
+    scene = Scene(rate=1_000)
+    scene.add(100)
+    scene.repeat(scene.complete)
+    assert scene.machine.tubes["t"].limited_until_ms
+    assert scene.examine()[0].level == "warning"
+
+
+def fail_with_a_new_job(scene, attempt, delay_ms):
+    id = scene.reserve("t")
+    scene.perform(o.Put("t", [o.NewJob(5, delay_ms, DAY_MS, b"x")]))
+    report = o.AttemptReport("retried", attempts=attempt, error="E", retry=scene.machine.last_id)
+    scene.perform(o.Delete([(id, 0)], reports={id: report}))
+
+
+def fail_with_the_same_job(scene, attempt, delay_ms):
+    scene.perform(o.Fail([(scene.reserve("t"), 0)], error="E", delay_ms=delay_ms))
+
+
+@pytest.mark.parametrize("fail", [fail_with_a_new_job, fail_with_the_same_job])
+def test_attempts_are_timed_from_the_first(fail):
+    def find_texts():
+        return [symptom.text for symptom in scene.examine() if symptom.kind == "stuck"]
+
+    scene = Scene()
+    scene.perform(o.Put("t", [o.NewJob(5, 600_000, DAY_MS, b"x")]))
+    scene.repeat(minutes=10)
+    for attempt in range(1, 8):  # an exponential backoff, for about two minutes
+        fail(scene, attempt, 1000 << attempt - 1)
+        scene.machine.now_ms += 1000 << attempt - 1
+        scene.run()
+    assert find_texts() == []
+    scene.restart()
+    scene.repeat(minutes=4)
+    (text,) = find_texts()
+    assert text.endswith("after 7 attempts in 6 min.")
 
 
 def test_stall_lasts_until_jobs_finish():

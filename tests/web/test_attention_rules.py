@@ -13,6 +13,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema.figures import Figures
 from raftd.schema.policy import Policy, PolicyChange
+from raftd.server.attention.progress import USUAL_WAIT_PERIOD_S
 from raftd.server.attention.rules import (
     BASELINE_S,
     NEW_DEATHS_S,
@@ -20,6 +21,7 @@ from raftd.server.attention.rules import (
     check_node,
     check_schedule,
 )
+from raftd.server.attention.symptoms import Harm
 from raftd.wire.peer import PeerStatusReply
 from tests.node.monitoring.harness import Queue
 
@@ -57,6 +59,7 @@ class Case(Queue):
 
     def examine(self, after_s: int = 120, free_memory_bytes: int | None = None) -> list:
         periods = {(60,): self.minute, BASELINE_S: self.baseline, (NEW_DEATHS_S,): self.hour}
+        periods[USUAL_WAIT_PERIOD_S,] = make_figures(0)
         history = SimpleNamespace(
             recent=lambda tube: self.recent,
             between=lambda tube, *period: periods[period],
@@ -64,6 +67,8 @@ class Case(Queue):
             find_finished_ms=self.history.find_finished_ms,
             find_ready_ms=self.history.find_ready_ms,
             retries={},
+            first_attempts={},
+            ended=self.history.ended,
             losses=self.history.losses,
             errors=SimpleNamespace(find=lambda tube, now_ms: self.errors),
         )
@@ -95,6 +100,7 @@ def test_risen_failures_name_the_task_and_the_error():
     case = fail((1_050, 357), (9_900, 100))
     error = SimpleNamespace(title="KeyError", tasks={"shop.pay": 9}, count_recent=lambda now: 9)
     case.errors = [error]
+    case.recent = msgspec.structs.replace(case.recent, died=357)
     assert case.describe() == [
         "critical: 25% of the attempts fail (357 of 1,407), up from 1%. "
         "Most frequent error in shop.pay: KeyError"
@@ -120,6 +126,16 @@ def test_level_of_failures(recent, baseline, levels):
     assert [symptom.level for symptom in fail(recent, baseline).examine()] == levels
 
 
+@pytest.mark.parametrize(
+    ("died", "harm", "jobs"),
+    [(0, Harm.AT_RISK, 600), (4, Harm.SOME_LOST, 4), (50, Harm.LOSING, 50)],
+)
+def test_harm_of_risen_failures_depends_on_the_jobs_that_die(died, harm, jobs):
+    case = fail((400, 600), (10_000, 0))
+    case.recent = msgspec.structs.replace(case.recent, died=died)
+    assert [(symptom.harm, symptom.jobs) for symptom in case.examine()] == [(harm, jobs)]
+
+
 def test_steady_failures_of_many_tubes_raise_no_alarm():
     random, case = Random(1), Case()
 
@@ -136,12 +152,13 @@ def test_steady_failures_of_many_tubes_raise_no_alarm():
 # -- workers --------------------------------------------------------------------------------------
 
 
-def test_jobs_without_workers_are_critical_if_the_tube_had_workers():
+def test_overdue_jobs_without_workers_are_critical_if_the_tube_had_workers():
     case = Case(ready=3)
-    text = "No worker is taking jobs: 3 waiting, the oldest for 2 min."
-    assert case.describe() == [f"warning: {text}"]
+    text = "No worker is taking jobs: 3 waiting, the oldest for 6 min."
+    assert case.describe(360) == [f"warning: {text}"]
     case.reserved_ms = case.machine.now_ms
-    assert case.describe() == [f"critical: {text} The last job was reserved 2 min ago."]
+    assert case.describe(360) == [f"critical: {text} The last job was reserved 6 min ago."]
+    assert [symptom.level for symptom in case.examine(120)] == ["warning"]
 
 
 def test_new_jobs_and_jobs_that_have_just_become_due_need_no_worker_yet():
@@ -245,13 +262,13 @@ def slow_down(
     return case
 
 
-def test_slow_jobs_are_critical_if_others_wait():
+def test_slow_jobs_are_a_warning():
     text = (
         "Jobs run more slowly: the median is 4.0 s, up from 300 ms. "
         "Check the services that the jobs use, and recent deployments."
     )
     assert slow_down(0, 4, (0.3, 0.5)).describe() == [f"warning: {text}"]
-    assert slow_down(5, 4, (0.3, 4)).describe() == [f"critical: {text}"]
+    assert slow_down(5, 4, (0.3, 4)).describe() == [f"warning: {text}"]
 
 
 @pytest.mark.parametrize(

@@ -49,13 +49,14 @@ def attention(form: JsonFormat | None, cluster: ClusterClient) -> None:
 
 
 def describe_concerns(concerns: Iterable[ConcernInfo], is_brief: bool = False) -> Iterator[str]:
-    """Yield a line for each concern. Unless `is_brief`, add a line for each further symptom."""
+    """Yield a line for each concern. Unless `is_brief`, add its other symptoms and the advice."""
     for concern in concerns:
         worst, *others = (f"{item.text} {item.detail}".strip() for item in concern.symptoms)
         level = concern.symptoms[0].level.upper()
         yield printable(f"{level} {concern.subject} {concern.name}: {worst}")
         if not is_brief:
-            yield from (printable(f"  {text}") for text in others)
+            advice = dict.fromkeys(item.advice for item in concern.symptoms if item.advice)
+            yield from (printable(f"  {text}") for text in (*others, *advice))
 
 
 def _to_fields(concern: ConcernInfo) -> dict[str, object]:

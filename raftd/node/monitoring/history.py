@@ -21,7 +21,7 @@ from raftd.node.monitoring.ended_jobs import HEAD_BYTES, MAX_ENDED_JOBS, EndedJo
 from raftd.node.monitoring.figures import HistoryPoint, JobTally, combine, count_buckets
 from raftd.node.monitoring.job_counts import TubeChanges, sum_changes
 from raftd.node.monitoring.job_events import JobEventBuffer
-from raftd.node.monitoring.losses import Losses
+from raftd.node.monitoring.losses import Losses, RecentRefusals
 from raftd.node.monitoring.recent_errors import ErrorKind
 from raftd.node.monitoring.series import (
     FIELDS,
@@ -101,6 +101,7 @@ class SavedErrors(Struct, array_like=True, tag=2):
 
 class SavedRetries(Struct, array_like=True, tag=4):
     retries: dict[int, tuple[int, bytes]]
+    first_attempts: dict[int, int] = {}
 
 
 class SavedTubes(Struct, array_like=True, tag=3):
@@ -133,7 +134,9 @@ class NodeHistory:
         self.newest: dict[str, float] = {}
         self.errors = events.observer.errors
         self.losses = events.observer.losses
+        self.refusals = RecentRefusals()
         self.retries = events.observer.retries
+        self.first_attempts = events.observer.first_attempts
         self.find_ready_ms = events.observer.find_ready_ms
         self.find_started_ms = events.observer.find_started_ms
         self._observer = events.observer
@@ -258,14 +261,14 @@ class NodeHistory:
     @property
     def size_bytes(self) -> int:
         """An upper bound for the size of the saved history."""
-        rows = len(self.retries) + len(self.losses.tubes)
+        rows = len(self.retries) + len(self.first_attempts) + len(self.losses.tubes)
         return self._tube_bytes + 8_000 * len(self.errors.kinds) + 240 * rows + 250_000
 
     def save(self) -> Iterator[SavedPart]:
         """Yield the history in small parts. Encode each part before the next sample."""
         saved = [series.save() for series in self.series]
         yield SavedNode(self.samples, self._periods, saved, self.losses.tubes)
-        yield SavedRetries(dict(self.retries))
+        yield SavedRetries(dict(self.retries), dict(self.first_attempts))
         kinds = list(self.errors.kinds.values())
         for start in range(0, len(kinds), _ITEMS_PER_PART):
             yield SavedErrors(kinds[start : start + _ITEMS_PER_PART])
@@ -285,6 +288,7 @@ class NodeHistory:
                 self.errors.load(part.kinds)
             case SavedRetries():
                 self.retries.update(part.retries)
+                self.first_attempts.update(part.first_attempts)
             case SavedTubes():
                 for history in part.tubes:
                     self._insert(history)

@@ -41,7 +41,8 @@ from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 #: remembered (4 MB each). The durations of further jobs are not measured.
 _MAX_STARTS = 50_000
 _MAX_READY_TIMES = 25_000
-#: The maximum number of jobs that are known to be the retries of frameworks (up to 5 MB).
+#: The maximum number of jobs that are known to be the retries of frameworks (up to 5 MB), and of
+#: jobs whose first attempt is known (up to 2 MB).
 MAX_RETRIES = 10_000
 #: The maximum number of dropped sets that wait to be logged.
 MAX_DROPPED_SETS = 20
@@ -77,6 +78,10 @@ class JobObserver(MeasurementListener):
         #: For the job of a framework's retry: the number of earlier attempts, and the last error
         #: in UTF-8.
         self.retries: OrderedDict[int, tuple[int, bytes]] = OrderedDict()
+        #: The log time of the first attempt of each job that was retried, latest retry last. It
+        #: passes to the job of a framework's retry. Entries of completed jobs remain until they
+        #: are displaced, because `job_done` has no time to remove them.
+        self.first_attempts: OrderedDict[int, int] = OrderedDict()
         #: Limits for the pending records of ended jobs. They are lower if there are many tubes.
         self.max_ended_jobs, self.head_bytes = MAX_ENDED_JOBS, HEAD_BYTES
         self._is_reported = False  # whether the job that is being deleted has a report
@@ -147,7 +152,9 @@ class JobObserver(MeasurementListener):
         if kind in _FAILURES:
             self._attempt_failed(kind, job, changes)
         elif kind is JobEventKind.RELEASED:
-            self._end_attempt(job)
+            run_ms = self._end_attempt(job)
+            if job.activity.reserves == 1 or job.id in self.first_attempts:
+                self._note_first_attempt(job.id, now_ms - (run_ms or 0))
         elif kind is JobEventKind.RESTORED:
             changes.put += 1
         if kind in _REMOVALS:
@@ -185,6 +192,7 @@ class JobObserver(MeasurementListener):
             self.retries.pop(id, None)
         if outcome == "started":
             return
+        first_ms = self.first_attempts.pop(id, machine.now_ms - (report.run_ms or 0))
         error = report.error[:MAX_FAILED_ATTEMPT_LENGTH]
         fields = machine.now_ms, report.run_ms, report.attempts, report.task
         if outcome == "done":
@@ -207,6 +215,13 @@ class JobObserver(MeasurementListener):
             self.retries[retry.id] = report.attempts, error.encode()[:MAX_FAILED_ATTEMPT_LENGTH]
             if len(self.retries) > MAX_RETRIES:
                 self.retries.popitem(last=False)
+            self._note_first_attempt(retry.id, first_ms)
+
+    def _note_first_attempt(self, id: int, started_ms: int) -> None:
+        """Record the start of an attempt of a job, unless an earlier one is known."""
+        self.first_attempts[id] = min(started_ms, self.first_attempts.pop(id, started_ms))
+        if len(self.first_attempts) > MAX_RETRIES:
+            self.first_attempts.popitem(last=False)
 
     def _is_loss(self, job: Job) -> bool:
         """Return whether a discarded job was meant to run. A dead letter has already ended."""
@@ -223,6 +238,8 @@ class JobObserver(MeasurementListener):
                 return
         changes.failed += 1
         self._last_run = job.token, run_ms
+        if machine.attempts(job) <= 1 or job.id in self.first_attempts:
+            self._note_first_attempt(job.id, machine.now_ms - (run_ms or 0))
         if run_ms is not None:
             changes.runs.append(bisect_left(BOUNDS_MS, run_ms))
         task = _read_task(job)
@@ -231,6 +248,7 @@ class JobObserver(MeasurementListener):
     def _job_ended(self, job: Job, outcome: Outcome, changes: TubeChanges) -> None:
         token, run_ms = self._last_run
         earlier, _ = self.retries.pop(job.id, (0, b""))
+        self.first_attempts.pop(job.id, None)
         ended = EndedJob(
             *(job.id, outcome, self._machine.now_ms, run_ms if token == job.token else None),
             *(earlier + job.activity.reserves - job.activity.releases, _read_task(job)),

@@ -9,7 +9,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Container, Generator, Iterator, Mapping
 from itertools import islice
-from typing import Literal, NamedTuple, cast, get_args
+from math import inf
+from operator import attrgetter
+from typing import Literal, NamedTuple, cast
 
 from msgspec import Struct, convert
 from twisted.internet.defer import DeferredLock
@@ -23,8 +25,9 @@ from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
 from raftd.schema.tube_purposes import is_internal
+from raftd.server.attention.clients import check_clients
 from raftd.server.attention.rules import TubeExamination, check_node, check_overload, check_schedule
-from raftd.server.attention.symptoms import Kind, Level, Symptom
+from raftd.server.attention.symptoms import Harm, Symptom
 from raftd.server.auth.read_permissions import Permissions, PermissionsGetter
 from raftd.server.runtime.slices import run_in_slices
 from raftd.wire.client import AttentionFound, ConcernInfo
@@ -43,9 +46,8 @@ _TIMERS_PER_SLICE = 2_000
 FIRST_REPLY_S = 1.0
 _POLL_S = 0.02
 
-_LEVELS, _KINDS = get_args(Level), get_args(Kind)
-#: The level, the kind and the negated number of jobs of the worst symptom, and the subject's name.
-_Rank = tuple[int, int, int, str]
+#: The harm and the negated number of jobs of the worst symptom, and the subject's name.
+_Rank = tuple[Harm, float, str]
 
 
 class Concern(Struct):
@@ -173,7 +175,7 @@ class Attention:
         ranks = []
         for name in names:
             if symptoms := self._examine(name, now_ms):
-                ranks.append(_rank(name, symptoms))
+                ranks.append(_rank(Concern("tube", name, symptoms)))
             if time.thread_time() >= until_s:
                 return sorted(ranks), False
         return sorted(ranks), True
@@ -187,7 +189,7 @@ class Attention:
         free_bytes = limit_bytes - machine.usage.queue_bytes if limit_bytes else None
         running = self._get_running(name)
         found = TubeExamination(machine, history, tube, now_ms, free_bytes, running).find_symptoms()
-        return _sort_by_level(found)
+        return _sort_by_harm(found)
 
     def _get_running(self, tube: str) -> Job | None:
         token, id = self._running.get(tube, (0, 0))
@@ -257,24 +259,27 @@ class Attention:
         `names` is from `select_tubes`. `statuses` has None for each member that does not reply.
         """
         concerns = [
-            *(self._find_nodes(statuses) if permissions.can_read_all else ()),
+            *(self._find_nodes(permissions, statuses) if permissions.can_read_all else ()),
             *islice(self._find_schedules(permissions), MAX_CONCERNS + 1),
         ]
         for name in filter(permissions.can_read, names[:MAX_CONCERNS]):
             if symptoms := self.find_symptoms(name, permissions):
                 concerns.append(Concern("tube", name, symptoms))
-        concerns.sort(key=lambda concern: _rank(concern.name, concern.symptoms))
+        concerns.sort(key=_rank)
         return AttentionView(concerns[:MAX_CONCERNS], max(len(names), len(concerns)) > MAX_CONCERNS)
 
-    def _find_nodes(self, statuses: Mapping[int, PeerStatusReply | None]) -> Iterator[Concern]:
+    def _find_nodes(
+        self, permissions: Permissions, statuses: Mapping[int, PeerStatusReply | None]
+    ) -> Iterator[Concern]:
         kept_bytes, overload = estimate_uncounted_bytes(self._node.machine), self._node.overload
         for node, status in statuses.items():
             symptoms = [
                 *check_overload(overload, node),
                 *check_node(status, kept_bytes, self._node.config.min_free_disk_bytes),
+                *(check_clients(status, permissions) if status is not None else ()),
             ]
             if symptoms:
-                yield Concern("node", str(node), _sort_by_level(symptoms))
+                yield Concern("node", str(node), _sort_by_harm(symptoms))
 
     def _find_schedules(self, permissions: Permissions) -> Iterator[Concern]:
         now_s, wall_s, readable = self._clock.seconds(), self._wall_s(), permissions.readable
@@ -292,10 +297,12 @@ class Attention:
                 yield Concern("schedule", name, [symptom])
 
 
-def _sort_by_level(symptoms: list[Symptom]) -> list[Symptom]:
-    return sorted(symptoms, key=lambda symptom: _LEVELS.index(symptom.level))
+def _sort_by_harm(symptoms: list[Symptom]) -> list[Symptom]:
+    return sorted(symptoms, key=attrgetter("harm"))
 
 
-def _rank(name: str, symptoms: list[Symptom]) -> _Rank:
-    worst = symptoms[0]
-    return _LEVELS.index(worst.level), _KINDS.index(worst.kind), -worst.jobs, name
+def _rank(concern: Concern) -> _Rank:
+    """Rank by harm, and then by the number of jobs. A node without that number affects all jobs."""
+    worst = concern.symptoms[0]
+    jobs = worst.jobs or (inf if concern.subject == "node" else 0)
+    return worst.harm, -jobs, concern.name

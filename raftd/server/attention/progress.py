@@ -8,17 +8,20 @@ and from the history, which survives a restart.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from functools import cached_property
 from itertools import islice
+from math import ceil
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import NO_ACTIVITY, WAITING_MS, Job
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.workflows.groups import is_blocked
 from raftd.node.monitoring.history import NodeHistory
-from raftd.schema.policy import NO_POLICY
-from raftd.server.attention.symptoms import Level, Symptom, format_count, format_seconds, shorten
+from raftd.schema.figures import Figures
+from raftd.schema.policy import NO_POLICY, THOUSANDTHS
+from raftd.server.attention.symptoms import Harm, Symptom, format_count, format_seconds, shorten
 
 #: Seconds for which jobs may wait in a tube without `max_wait_s`.
 DEFAULT_MAX_WAIT_S = 300
@@ -33,10 +36,22 @@ MAX_PLANNED_PAUSE_S = 3_600
 USUAL_RUN_PERIOD_S = 86_400
 STALLED_RUNS = 2
 STUCK_RUNS = 10
+#: The period in seconds that determines the usual wait, and the multiple of that wait after which
+#: jobs count as stopped. The workers of a digest, for example, come only once a day.
+USUAL_WAIT_PERIOD_S = 7 * 86_400
+STOPPED_WAITS = 2
+#: A tube runs at its rate limit if its attempts have used this share of it in the last minute.
+MIN_RATE_SHARE = 0.8
+#: The limit in jobs per minute below which a minute is too short to measure that share.
+MIN_MEASURED_RATE = 10
+#: The values that are suggested for `max_wait_s`. Further values are multiples of the last.
+_SUGGESTED_WAITS_S = (600, 3_600, 21_600, 86_400)
 #: The number of attempts after which a job counts as stuck.
 MIN_STUCK_ATTEMPTS = 3
 #: The maximum number of ready jobs, of delayed jobs and of parents that are examined in a tube.
 MAX_EXAMINED_JOBS = 32
+
+_RATE_LIMITED = "The policy limits the rate."
 
 
 class TubeProgress:
@@ -90,6 +105,10 @@ class TubeProgress:
     def _usual_run_s(self) -> float | None:
         return self._history.between(self._tube.name, USUAL_RUN_PERIOD_S).run_p95_s
 
+    @cached_property
+    def _usual_wait_s(self) -> float:
+        return self._history.between(self._tube.name, USUAL_WAIT_PERIOD_S).wait_p95_s or 0
+
     @property
     def _pause_left_s(self) -> float:
         return max(0, self._tube.pause_until_ms - self._now_ms) / 1000
@@ -108,7 +127,32 @@ class TubeProgress:
     def is_stalled(self) -> bool:
         """Whether jobs wait or are lost, and nothing has finished for too long."""
         found = self.check_wait()
-        return (found is not None and found.kind != "late") or self._loses_all_jobs()
+        is_idle = found is not None and found.kind != "late" and found.harm is not Harm.NONE
+        return is_idle or self._loses_all_jobs()
+
+    def judge_wait(self, is_idle: bool = False) -> Harm:
+        """Return the harm of the current wait. `is_idle`: no job finishes, and none is expected to.
+
+        A declared `max_wait_s` overrides what the tube's rate limit and its past suggest.
+        """
+        if not self._declared_s and self.find_reason()[0] == _RATE_LIMITED:
+            return Harm.NONE
+        if not is_idle:
+            return Harm.DELAYED
+        allowed_s = self._declared_s or max(DEFAULT_MAX_WAIT_S, STOPPED_WAITS * self._usual_wait_s)
+        return Harm.STOPPED if (self.waited_s or 0) >= allowed_s else Harm.DELAYED
+
+    def advise_max_wait(self, age_s: float = 0) -> str:
+        """Return the advice that clears the symptoms of waiting, and of a job of this age."""
+        needed_s = 2 * max(age_s, self.waited_s or 0, self._run_s, self._usual_wait_s)
+        *_, step_s = _SUGGESTED_WAITS_S
+        enough = (wait_s for wait_s in _SUGGESTED_WAITS_S if wait_s >= needed_s)
+        command = self._format_command(next(enough, ceil(needed_s / step_s) * step_s))
+        return f"If jobs may take this long, run `{command}`."
+
+    def _format_command(self, max_wait_s: int) -> str:
+        setting = f"max_wait_s={max_wait_s}"
+        return shlex.join(["raftd", "tube", "set", self._tube.name, "--update", setting])
 
     # -- waiting jobs ---------------------------------------------------------------------------
 
@@ -126,11 +170,13 @@ class TubeProgress:
         if idle_s < min(self._max_wait_s, DEFAULT_MAX_WAIT_S) or (
             self._tube.reserved and idle_s < STALLED_RUNS * (self._usual_run_s or 0)
         ):
-            return Symptom("late", "warning", f"Jobs wait too long: {waiting}", reason, jobs, cause)
-        is_planned = 0 < self._pause_left_s <= MAX_PLANNED_PAUSE_S or self._tube.limited_until_ms
-        level: Level = "warning" if is_planned and not self._declared_s else "critical"
+            harm = self.judge_wait()
+            text = f"Jobs wait{'' if harm is Harm.NONE else ' too long'}: {waiting}"
+            return Symptom("late", harm, text, reason, jobs, cause, self.advise_max_wait())
+        is_planned = 0 < self._pause_left_s <= MAX_PLANNED_PAUSE_S and not self._declared_s
+        harm = self.judge_wait(is_idle=not is_planned)
         text = f"No job has finished for {format_seconds(idle_s)}: {waiting}"
-        return Symptom("stalled", level, text, reason, jobs, cause)
+        return Symptom("stalled", harm, text, reason, jobs, cause, self.advise_max_wait())
 
     def _lacks_workers(self) -> bool:
         tube = self._tube
@@ -150,8 +196,8 @@ class TubeProgress:
         detail = ""
         if reserved_ms := self._history.find_reserved_ms(self._tube.name):
             detail = f"The last job was reserved {format_seconds(self._since_s(reserved_ms))} ago."
-        level: Level = "critical" if reserved_ms or self._declared_s else "warning"
-        return Symptom("no-workers", level, text, detail, self.backlog)
+        harm = self.judge_wait(is_idle=bool(reserved_ms or self._declared_s))
+        return Symptom("no-workers", harm, text, detail, self.backlog, None, self.advise_max_wait())
 
     def find_reason(self) -> tuple[str, int | None]:
         """Return why jobs wait, or "", and the id of the job that causes it, or None."""
@@ -166,9 +212,9 @@ class TubeProgress:
             return self._describe_run(self._running), self._running.id
         if 0 < policy.concurrency <= tube.reserved:
             return "The policy's concurrency limit has been reached.", None
-        if policy.rate and (tube.waiters or tube.limited_until_ms):
-            return "The policy limits the rate.", None
         minute = self._history.between(tube.name, 60)
+        if policy.rate and self._is_at_rate_limit(minute):
+            return _RATE_LIMITED, None
         if minute.failed and not minute.completed:
             return "All attempts fail.", None
         if oldest is not None and oldest.pri > (tube.ready.min() or (0, 0))[0]:
@@ -179,6 +225,16 @@ class TubeProgress:
             done = format_count(minute.completed, "job")
             return f"All workers are busy: {done} done in a minute.", None
         return "No worker holds or awaits a job.", None
+
+    def _is_at_rate_limit(self, minute: Figures) -> bool:
+        """Return whether the limit holds jobs back, even if all workers are busy at this moment.
+
+        Any reservation can empty the bucket, so that proves it only for a slow rate.
+        """
+        tube, per_s = self._tube, self._policy.rate / THOUSANDTHS
+        if tube.waiters or (tube.limited_until_ms and per_s * 60 < MIN_MEASURED_RATE):
+            return True
+        return 0 < MIN_RATE_SHARE * per_s * minute.seconds <= minute.completed + minute.failed
 
     # -- lost jobs ------------------------------------------------------------------------------
 
@@ -194,10 +250,15 @@ class TubeProgress:
         if self._loses_all_jobs():
             reason, cause = self.find_reason()
             return Symptom(
-                "lost", "critical", text, f"No job finishes. {reason}".strip(), jobs, cause
+                "lost", Harm.LOSING, text, f"No job finishes. {reason}".strip(), jobs, cause
             )
-        is_intended = not losses.evicted and 0 < self._policy.ttl_ms <= self._policy.max_wait_ms
-        return Symptom("lost", "notice" if is_intended else "warning", text, jobs=jobs)
+        ttl_ms, advice = self._policy.ttl_ms, ""
+        if ttl_ms and not losses.evicted:
+            if ttl_ms <= self._policy.max_wait_ms:
+                return Symptom("lost", Harm.NONE, text, jobs=jobs)
+            command = self._format_command(ceil(max(ttl_ms / 1000, self._max_wait_s)))
+            advice = f"If jobs may expire, run `{command}` to make this a notice."
+        return Symptom("lost", Harm.SOME_LOST, text, jobs=jobs, advice=advice)
 
     def _loses_all_jobs(self) -> bool:
         losses = self._history.losses.find(self._tube.name, self._now_ms)
@@ -217,9 +278,8 @@ class TubeProgress:
         is_idle = idle_s >= self._max_wait_s
         running = [self._running] if self._running is not None else []
         for job in (*running, *self._ready, *self._sample_delayed(0)):
-            # A framework puts a new job for each retry, so the age of its task is an estimate.
             retries, retry_error = self._history.retries.get(job.id, (0, b""))
-            age_s = self._since_s(job.created_ms - retries * job.activity.delay_ms)
+            age_s = self._since_s(self._history.first_attempts.get(job.id, job.created_ms))
             attempts = self._machine.attempts(job)
             attempts += retries if is_idle or retry_error else 0
             attempts += job.activity.releases if is_idle else 0
@@ -235,7 +295,8 @@ class TubeProgress:
                 if jobs > 1:
                     idle = format_seconds(min(idle_s, age_s))
                     text += f" No job has finished for {idle}: {jobs:,} unfinished."
-                return Symptom("stuck", "warning", text, detail, jobs, job.id)
+                advice = self.advise_max_wait(age_s)
+                return Symptom("stuck", Harm.DELAYED, text, detail, jobs, job.id, advice)
         return None
 
     def _check_parents(self) -> Symptom | None:
@@ -248,7 +309,8 @@ class TubeProgress:
             if parent.buried or parent.is_open:
                 text = f"Job {job.id} has waited for its children for {format_seconds(age_s)}."
                 detail = "A child is buried." if parent.buried else "The parent is still open."
-                return Symptom("stuck", "warning", text, detail, 1, job.id)
+                advice = self.advise_max_wait(age_s)
+                return Symptom("stuck", Harm.DELAYED, text, detail, 1, job.id, advice)
         return None
 
     def _sample_delayed(self, from_ms: int) -> list[Job]:
@@ -261,12 +323,13 @@ class TubeProgress:
         job = self._running
         if job is None or self._run_s < self._max_wait_s:
             return None
-        if self._usual_run_s is None:  # long runs may be normal for this tube
-            return Symptom("stuck", "notice", self._describe_run(job), "", 1, job.id)
-        if self._run_s < STUCK_RUNS * self._usual_run_s:
-            return None
-        detail = f"Most jobs take at most {format_seconds(self._usual_run_s)}."
-        return Symptom("stuck", "warning", self._describe_run(job), detail, 1, job.id)
+        harm, detail = Harm.NONE, ""  # without a usual time, long runs may be normal
+        if (usual_s := self._usual_run_s) is not None:
+            if self._run_s < STUCK_RUNS * usual_s:
+                return None
+            harm, detail = Harm.DELAYED, f"Most jobs take at most {format_seconds(usual_s)}."
+        text = self._describe_run(job)
+        return Symptom("stuck", harm, text, detail, 1, job.id, self.advise_max_wait())
 
     @property
     def _run_s(self) -> float:

@@ -5,21 +5,20 @@ from __future__ import annotations
 from collections import Counter
 from functools import cached_property
 from itertools import chain, islice
-from math import inf, sqrt
+from math import ceil, inf, sqrt
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.largest_holders import NEAR_LIMIT_SHARE
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.tube import Tube
-from raftd.node.monitoring.ended_jobs import MAX_ENDED_JOBS
 from raftd.node.monitoring.history import NodeHistory
 from raftd.node.monitoring.overload import Overload
 from raftd.schema.figures import Figures
 from raftd.schema.policy import NO_POLICY
 from raftd.server.attention.progress import MIN_WAIT_S, TubeProgress
 from raftd.server.attention.symptoms import (
-    Level,
+    Harm,
     Symptom,
     format_count,
     format_seconds,
@@ -37,6 +36,8 @@ MIN_FAILURES = 5
 MIN_RISEN_SHARE = 0.02
 #: The share of failed attempts that is reported even if it is usual for the tube.
 HIGH_SHARE = 0.2
+#: The share of the ended jobs that must have failed permanently for a tube to be losing its jobs.
+LOSING_SHARE = 0.1
 #: The factor by which the median running time must rise, its minimum in seconds, and the minimum
 #: number of attempts in both periods.
 SLOWDOWN = 3
@@ -98,7 +99,7 @@ class TubeExamination:
             held,
             wait,
             self._progress.check_losses(),
-            None if wait and stuck and stuck.level == "notice" else stuck,
+            None if wait and stuck and stuck.harm is Harm.NONE else stuck,
             self._check_running_time(),
             None if full else self._check_backlog(),
             self._check_deaths(names_error=failures is None),
@@ -127,17 +128,17 @@ class TubeExamination:
             usage = f"{tube.bytes:,} of {policy.max_bytes:,} bytes (max_bytes)"
         else:
             return None
-        level: Level
         if policy.overflow == "reject":
             effect = "New jobs are rejected at the limit."
-            level = "warning" if self._progress.is_within_declared_wait else "critical"
+            harm = Harm.AT_RISK if self._progress.is_within_declared_wait else Harm.LOSING
         elif self._recent.added:
             fate = "dropped" if policy.overflow == "drop_oldest" else "dead-lettered"
-            effect, level = f"The oldest jobs are {fate} to make room.", "warning"
+            # The rule for losses reports the jobs that are actually evicted.
+            effect, harm = f"The oldest jobs are {fate} to make room.", Harm.AT_RISK
         else:
             return None
         detail = f"{effect} {self._describe_brake()}".strip()
-        return Symptom("full", level, f"The tube is full: {usage}.", detail, tube.jobs)
+        return Symptom("full", harm, f"The tube is full: {usage}.", detail, tube.jobs)
 
     def _check_failures(self) -> Symptom | None:
         failed, attempts = self._recent.failed, _count_attempts(self._recent)
@@ -149,18 +150,26 @@ class TubeExamination:
             return None
         change = f", up from {format_share(usual or 0)}" if has_risen else ""
         text = f"{format_share(share)} of the attempts fail ({failed:,} of {attempts:,}){change}."
-        is_critical = share >= (HIGH_SHARE / 2 if has_risen else 1 / 2)
-        if is_critical and not has_risen and self._progress.is_within_declared_wait:
-            is_critical = not self._most_jobs_succeed()
-        level: Level = "critical" if is_critical else "warning"
-        return Symptom("failures", level, text, self._describe_error(), failed)
+        harm, jobs = Harm.AT_RISK, failed
+        if lost := self._count_permanent_failures(self._recent):
+            is_losing = lost >= max(MIN_FAILURES, LOSING_SHARE * (lost + self._recent.completed))
+            harm, jobs = Harm.LOSING if is_losing else Harm.SOME_LOST, lost
+        if not self._recent.completed:
+            harm = min(harm, Harm.STOPPED)
+        return Symptom("failures", harm, text, self._describe_error(), jobs)
 
-    def _most_jobs_succeed(self) -> bool:
-        """Return whether jobs complete, and at most half of the latest have failed permanently."""
-        latest = self._history.ended(self._tube.name)[:MAX_ENDED_JOBS]
-        outcomes = Counter(job.outcome for job in latest)
-        failed = outcomes["failed"] + outcomes["dead"] + outcomes["buried"]
-        return self._recent.completed > 0 and failed <= outcomes["done"]
+    def _count_permanent_failures(self, figures: Figures) -> int:
+        """Return the number of jobs that have died or were discarded in the period up to now.
+
+        The figures do not show whether a framework has retried a task. The latest outcomes provide
+        the proportion.
+        """
+        since_ms = self._now_ms - figures.seconds * 1000
+        ended = self._history.ended(self._tube.name)
+        outcomes = Counter(job.outcome for job in ended if job.at_ms >= since_ms)
+        failed = sum(outcomes[outcome] for outcome in ("failed", "retried", "dead", "buried"))
+        discarded = outcomes["failed"] / max(1, failed)
+        return figures.died + ceil(discarded * figures.failed)
 
     def _check_rare_failures(self) -> Symptom | None:
         """Report failures that are too far apart for `_check_failures`, until a job finishes."""
@@ -172,7 +181,10 @@ class TubeExamination:
         if failed < max(MIN_FAILURES, attempts / 2):
             return None
         text = f"{failed:,} of {attempts:,} attempts failed in the last hour."
-        return Symptom("failures", "warning", text, f"Error: {shorten(kinds[0].title)}", failed)
+        detail = f"Error: {shorten(kinds[0].title)}"
+        lost = self._count_permanent_failures(self._hour)
+        harm = Harm.SOME_LOST if lost else Harm.AT_RISK
+        return Symptom("failures", harm, text, detail, lost or failed)
 
     def _describe_error(self) -> str:
         kinds = self._history.errors.find(self._tube.name, self._now_ms)
@@ -196,7 +208,7 @@ class TubeExamination:
         jobs = format_count(blocked, "job")
         text = f"The group “{shorten(worst.name)}”{others} held: {jobs} blocked."
         detail = f"Job {worst.held_by} is dead or buried. Replay or delete it to release the group."
-        return Symptom("held", "critical", text, detail, blocked, worst.held_by)
+        return Symptom("held", Harm.STOPPED, text, detail, blocked, worst.held_by)
 
     def _check_running_time(self) -> Symptom | None:
         median_s = self._recent.run_p50_s or 0
@@ -214,7 +226,7 @@ class TubeExamination:
             f"{format_seconds(usual.run_p50_s)}."
         )
         detail = "Check the services that the jobs use, and recent deployments."
-        return Symptom("slow", "critical" if is_waiting else "warning", text, detail, self._backlog)
+        return Symptom("slow", Harm.DELAYED, text, detail, self._backlog)
 
     def _check_backlog(self) -> Symptom | None:
         recent, backlog = self._recent, self._backlog
@@ -233,7 +245,8 @@ class TubeExamination:
                 f"The backlog of {backlog:,} jobs will be drained in about "
                 f"{format_seconds(backlog / -per_s)}."
             )
-            return Symptom("draining", "notice", text, jobs=backlog)
+            advice = self._progress.advise_max_wait()
+            return Symptom("draining", Harm.NONE, text, jobs=backlog, advice=advice)
         growth = recent.added - recent.removed
         if growth < max(MIN_GROWTH, recent.added * MIN_GROWTH_SHARE):
             return None
@@ -243,11 +256,13 @@ class TubeExamination:
         left_s = max(0, room) / per_s
         if left_s <= MAX_FORECAST_S:
             text += f" It will reach {limit} in about {format_seconds(left_s)}."
-        is_urgent = left_s <= URGENT_LIMIT_S
-        if not (is_waiting or is_urgent):
+        if left_s <= URGENT_LIMIT_S:
+            harm, advice = Harm.IMMINENT if is_waiting else Harm.AT_RISK, ""
+        elif is_waiting:
+            harm, advice = self._progress.judge_wait(), self._progress.advise_max_wait()
+        else:
             return None
-        level: Level = "critical" if is_waiting and is_urgent else "warning"
-        return Symptom("growing", level, text, self._describe_brake(), backlog)
+        return Symptom("growing", harm, text, self._describe_brake(), backlog, None, advice)
 
     def _find_room(self) -> tuple[float, str]:
         """Return the number of further jobs that fit below the nearest limit, and its name."""
@@ -277,7 +292,8 @@ class TubeExamination:
         if not died:
             return None
         text = f"{format_count(died, 'job')} died in the last hour."
-        return Symptom("dead", "warning", text, self._describe_error() if names_error else "", died)
+        detail = self._describe_error() if names_error else ""
+        return Symptom("dead", Harm.SOME_LOST, text, detail, died)
 
 
 def _count_attempts(figures: Figures) -> int:
@@ -303,19 +319,20 @@ def check_schedule(skipped: int, skipping_s: float, late_s: float) -> Symptom | 
     It has skipped its last `skipped` occurrences, the first of them `skipping_s` ago.
     """
     if late_s >= MIN_MISSED_S:
-        return Symptom("schedule", "warning", f"The schedule is {format_seconds(late_s)} overdue.")
+        text = f"The schedule is {format_seconds(late_s)} overdue."
+        return Symptom("schedule", Harm.DELAYED, text)
     if not skipped or skipping_s < MIN_MISSED_S:
         return None
     text = f"The schedule has missed {format_count(skipped, 'occurrence')} in a row."
     detail = "Its previous job was unfinished, the put was rejected, or no leader existed."
-    return Symptom("schedule", "warning", text, detail, skipped)
+    return Symptom("schedule", Harm.SOME_LOST, text, detail, skipped)
 
 
 def check_overload(overload: Overload, node: int) -> list[Symptom]:
     """Return the restrictions that a member causes."""
     subject = "New jobs, even of running tasks," if overload.is_allowance_used_up else "New jobs"
     return [
-        Symptom("node-limit", "critical", f"{subject} are rejected: {shortage.problem}.")
+        Symptom("node-limit", Harm.LOSING, f"{subject} are rejected: {shortage.problem}.")
         for shortage in overload.shortages
         if node in shortage.nodes
     ]
@@ -326,16 +343,15 @@ def check_node(
 ) -> list[Symptom]:
     """Examine a member. `status` is None if it does not reply. `kept_bytes` does not count."""
     if status is None:
-        return [Symptom("node-down", "critical", "The node is down or unreachable.")]
+        return [Symptom("node-down", Harm.IMMINENT, "The node is down or unreachable.")]
     found = []
     if status.is_low_on_disk or status.free_bytes < 2 * min_free_disk_bytes:
         text = f"Disk space is low: {status.free_bytes >> 20:,} MiB are free."
-        found.append(
-            Symptom("node-limit", "critical" if status.is_low_on_disk else "warning", text)
-        )
+        harm = Harm.IMMINENT if status.is_low_on_disk else Harm.AT_RISK
+        found.append(Symptom("node-limit", harm, text))
     share = ((status.memory_bytes or 0) - kept_bytes) / (status.max_memory_bytes or inf)
     if share >= NEAR_LIMIT_SHARE:
         text = f"The queue uses {format_share(share)} of the memory limit."
-        level: Level = "critical" if share >= FULL_SHARE else "warning"
-        found.append(Symptom("node-limit", level, text, "New jobs are rejected at the limit."))
+        harm = Harm.IMMINENT if share >= FULL_SHARE else Harm.AT_RISK
+        found.append(Symptom("node-limit", harm, text, "New jobs are rejected at the limit."))
     return found

@@ -1,14 +1,14 @@
-"""The kinds of symptoms, and the formatting of their sentences."""
+"""The kinds of symptoms, their harm to jobs, and the formatting of their sentences."""
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Literal
 
 from msgspec import Struct
 
 _MAX_QUOTED_CHARACTERS = 120
 
-#: Both are in order of importance.
 Level = Literal["critical", "warning", "notice"]
 Kind = Literal[
     "node-down",
@@ -26,19 +26,52 @@ Kind = Literal[
     "schedule",
     "dead",
     "draining",
+    "refused",
+    "certificate",
 ]
+
+
+class Harm(IntEnum):
+    """What a symptom does to jobs, worst first. It determines the symptom's level and rank."""
+
+    #: New jobs are rejected, or a large part of the jobs is lost or fails permanently.
+    LOSING = 1
+    #: Jobs have stopped for longer than they may wait.
+    STOPPED = 2
+    #: Jobs will soon be rejected or stop, or the cluster has lost a member.
+    IMMINENT = 3
+    #: Some jobs were lost, have failed permanently, or were not put.
+    SOME_LOST = 4
+    #: Jobs finish late.
+    DELAYED = 5
+    #: Jobs still finish, but may not continue to.
+    AT_RISK = 6
+    #: Jobs behave as configured, or the backlog is resolving itself.
+    NONE = 7
+
+    @property
+    def level(self) -> Level:
+        if self <= Harm.IMMINENT:
+            return "critical"
+        return "notice" if self is Harm.NONE else "warning"
 
 
 class Symptom(Struct, gc=False):
     """A sign of trouble. `text` states it, and `detail` adds its cause or consequence. `jobs`: the
-    number of affected jobs. `job`: the id of the job that causes it, or null."""
+    number of affected jobs. `job`: the id of the job that causes it, or null. `advice`: a sentence
+    with a command, or empty. `level` follows from `harm`."""
 
     kind: Kind
-    level: Level
+    harm: Harm
     text: str
     detail: str = ""
     jobs: int = 0
     job: int | None = None
+    advice: str = ""
+    level: Level = "notice"
+
+    def __post_init__(self) -> None:
+        self.level = self.harm.level
 
 
 def format_count(number: int, noun: str) -> str:

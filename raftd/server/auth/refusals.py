@@ -1,7 +1,8 @@
 """The text of a refusal: the user, the missing right, the tube, and the command that would help.
 
 The state machine replies only `NotAuthorized`. The client's node derives the reason afterwards. It
-names only the tubes that the client has named itself or may read.
+names only the tubes that the client has named itself or may read. It also counts refused puts, for
+the list of what needs attention.
 """
 
 from __future__ import annotations
@@ -11,14 +12,17 @@ from collections.abc import Iterable, Iterator
 from itertools import starmap
 from typing import Any
 
-from raftd.jobs.auth.grants import Patterns
+from raftd.jobs.auth.grants import Patterns, Tubes
 from raftd.jobs.auth.permissions import Need, Requirement
+from raftd.jobs.auth.users import User
 from raftd.jobs.handlers.operation_table import TRANSITIONS
 from raftd.jobs.model.job import JobState
+from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema.users import ALL_TUBES, Right
 from raftd.server.auth.read_permissions import Permissions
+from raftd.wire.peer import RefusedPuts
 
 OPERATE: Need = (Right.OPERATE, ALL_TUBES)
 READ_ALL: Need = (Right.READ, ALL_TUBES)
@@ -50,22 +54,68 @@ def explain(permissions: Permissions, *needs: Need) -> str:
         )
     right, first = missing[0]
     tubes = [tube for each, tube in missing if each is right][:_MAX_TUBES]
-    denials = [
-        grant.tubes
-        for grant in user.grants
-        if grant.right is right
-        and grant.is_denied
-        and (first == ALL_TUBES or any(map(Patterns([grant.tubes]).matches, tubes)))
-    ]
-    verb, arguments = ("revoke", [*denials, "--deny"]) if denials else ("grant", tubes)
-    command = shlex.join(["raftd", verb, user.name, right, *arguments])
-    place = f" on tube{'s' * (len(tubes) > 1)} {', '.join(tubes)}"
+    place = f" on {describe_tubes(tubes)}"
     if first == ALL_TUBES:
         place = "" if right is Right.OPERATE else " on all tubes"
     return (
         f"not authorized: user {name} lacks the right {right}{place}; "
-        f"an operator can run `{command}`"
+        f"an operator can run `{find_remedy(user, right, tubes)}`"
     )
+
+
+def describe_tubes(tubes: list[str]) -> str:
+    return f"tube{'s' * (len(tubes) > 1)} {', '.join(tubes)}"
+
+
+def find_remedy(user: User, right: Right, tubes: list[str]) -> str:
+    """Return the command line that gives a user `right` on all `tubes`, or "" if they have it."""
+    grants = [grant for grant in user.grants if grant.right is right]
+    denials = [
+        grant.tubes
+        for grant in grants
+        if grant.is_denied
+        and (ALL_TUBES in tubes or any(map(Patterns([grant.tubes]).matches, tubes)))
+    ]
+    granted = Patterns([grant.tubes for grant in grants if not grant.is_denied])
+    commands = [["revoke", user.name, right, *denials, "--deny"]] if denials else []
+    if missing := [tube for tube in tubes if not granted.matches(tube)]:
+        commands.append(["grant", user.name, right, *missing])
+    return " && ".join(shlex.join(["raftd", *command]) for command in commands)
+
+
+def record_refused_puts(permissions: Permissions, command: Any) -> None:
+    """Count the jobs that a refused command or operation would have put, if any."""
+    command = command.what if isinstance(command, c.Perform) else command
+    if jobs := _count_new_jobs(command):
+        tubes = [tube for right, tube in _find_needs(permissions, command) if right is Right.PUT]
+        record_refused_jobs(permissions, tubes, jobs)
+
+
+def record_refused_jobs(permissions: Permissions, tubes: list[str], jobs: int) -> None:
+    """Count the jobs of a refused put, if a valid user lacks the right on one of `tubes`."""
+    missing = [tube for tube in tubes if not permissions.allows(Right.PUT, tube)]
+    if missing and (user := permissions.user) is not None:
+        permissions.node.history.refusals.add(user, missing, jobs, permissions.now_ms)
+
+
+def find_refused_puts(node: Node) -> Iterator[RefusedPuts]:
+    """Yield the recent refusals of the users who still lack the right."""
+    now_ms = Permissions(node, None).now_ms
+    for name, found in node.history.refusals.find(now_ms):
+        if (user := node.machine.access.users.get(name)) is None:
+            continue
+        allowed = Tubes(user.grants, Right.PUT)
+        if tubes := [tube for tube in found.tubes if tube not in allowed]:
+            ages_s = ((now_ms - time_ms) // 1000 for time_ms in (found.first_ms, found.last_ms))
+            yield RefusedPuts(name, tubes, found.jobs, *ages_s)
+
+
+def _count_new_jobs(command: Any) -> int:
+    if isinstance(command, o.Put | c.PutMany):
+        return len(command.jobs)
+    if isinstance(command, o.DeleteAndPut):
+        return sum(len(put.jobs) for put in command.puts)
+    return int(isinstance(command, c.Put | c.PutUnique))
 
 
 def explain_commands(permissions: Permissions, commands: Iterable[Any]) -> str:
@@ -99,7 +149,7 @@ def _find_needs(permissions: Permissions, command: Any) -> Iterator[Need]:
             is_added = isinstance(command, o.SetPolicies) and right is Right.PUT
             if not is_added or permissions.can_read(tube):
                 yield right, tube
-    elif isinstance(command, c.Put) and command.tube:
+    elif isinstance(command, c.Put | c.PutUnique) and command.tube:
         yield Right.PUT, command.tube
     elif isinstance(command, o.SetSchedule) and command.plan is not None:
         yield from ((Right.MANAGE, command.plan.tube), (Right.PUT, command.plan.tube))

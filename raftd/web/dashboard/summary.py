@@ -375,7 +375,7 @@ class Summary:
                 is_self=member.node == cluster.node,
                 is_heard=bool(status) if status or is_polled else None,
                 match_index=leader.match.get(member.node) if leader else None,
-                status=msgspec.structs.asdict(status) if status else None,
+                status=_to_fields(status) if status else None,
             )
 
         return [describe_member(member) for member in cluster.members]
@@ -432,3 +432,10 @@ class Viewer(Subscriber):
             summary = yield from self._summary.describe(self)
             if self.is_open:
                 self.stream.write(encode_event("summary", summary))
+
+
+def _to_fields(status: PeerStatusReply) -> dict[str, Any]:
+    """Return a member's status without the fields that name users."""
+    fields = msgspec.structs.asdict(status)
+    del fields["refused_puts"], fields["expiring_certificates"]
+    return fields

@@ -20,7 +20,7 @@ from raftd.schema import replies as r
 from raftd.schema.fallback import to_commands
 from raftd.schema.users import Login
 from raftd.server.auth.read_permissions import Permissions, submit_login
-from raftd.server.auth.refusals import explain, explain_commands
+from raftd.server.auth.refusals import explain, explain_commands, record_refused_puts
 from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.site import HttpRequest, do_nothing
 
@@ -169,6 +169,7 @@ class Exchange:
         def replied(reply: Any, index: int) -> None:
             replies.append(reply)
             if isinstance(reply, r.NotAuthorized):
+                record_refused_puts(self.permissions(), commands[len(replies) - 1])
                 reason = explain_commands(self.permissions(), commands)
                 self._resume(done, Rejected("not-authorized", reason))
             elif len(replies) == len(commands) or isinstance(reply, r.OverQuota):

@@ -21,6 +21,8 @@ const KINDS = {
   schedule: ["Missed runs"],
   dead: ["Dead jobs", "errors", "Show the errors"],
   draining: ["Draining", "history", "Show the history"],
+  refused: ["Puts refused"],
+  certificate: ["Certificate"],
 };
 const COLORS = { critical: "problem", warning: "warn", notice: "notice" };
 
@@ -29,8 +31,20 @@ const label = ({ kind, level }) => (
   mark([h("span", { class: "hidden" }, `${level}: `), KINDS[kind][0]], COLORS[level])
 );
 
-const sentences = (first, further) => (
-  h("span", { class: "sentences" }, h("b", {}, first), further.map((text) => h("span", {}, text)))
+// The node puts commands in backticks.
+const withCommands = (advice) => advice.split("`").map((part, index) => (
+  index % 2 ? h("code", {}, part) : part
+));
+
+// Show the first symptom in full, then the other texts, then the advice of `advised` symptoms.
+const sentences = (first, texts, advised) => h(
+  "span",
+  { class: "sentences" },
+  h("b", {}, first.text),
+  [first.detail, ...texts].filter(Boolean).map((text) => h("span", {}, text)),
+  [...new Set(advised.map(({ advice }) => advice))].filter(Boolean).map((advice) => (
+    h("span", {}, withCommands(advice))
+  )),
 );
 
 // Return the title of a concern, the address of its cause, and the text of the link to it.
@@ -44,12 +58,11 @@ function locate({ subject, name, symptoms: [worst] }) {
 function concernRow(concern) {
   const [worst, ...others] = concern.symptoms;
   const [title, address, text] = locate(concern);
-  const further = [worst.detail, ...others.map((other) => other.text)].filter(Boolean);
   return h(
     "li",
     { key: `${concern.subject} ${concern.name}`, class: worst.level },
     h("span", { class: "subject" }, link(address, title), label(worst)),
-    sentences(worst.text, further),
+    sentences(worst, others.map((other) => other.text), concern.symptoms),
     worst.job ? link(`#/job/${worst.job}`, `Open job ${worst.job}`) : link(address, text),
   );
 }
@@ -76,7 +89,7 @@ export function symptomList(symptoms) {
     "li",
     { key: symptom.kind, class: symptom.level },
     h("span", { class: "subject" }, label(symptom)),
-    sentences(symptom.text, [symptom.detail]),
+    sentences(symptom, [], [symptom]),
     symptom.job && link(`#/job/${symptom.job}`, `Open job ${symptom.job}`),
   );
   return symptoms.length > 0 && h("ol", { class: "concerns symptoms" }, symptoms.map(row));

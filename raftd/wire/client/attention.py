@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from raftd.schema.levels import Since
 from raftd.wire.client.base import BaseMessage, BaseRequest
 
 
@@ -14,7 +17,8 @@ class AttentionRequest(BaseRequest, frozen=True, tag=45):
 class SymptomInfo(BaseMessage, frozen=True):
     """A sign of trouble. `level` is `critical`, `warning` or `notice`; versions can add kinds.
 
-    `jobs` is the number of affected jobs, and `job` the id of the job that causes it.
+    `jobs` is the number of affected jobs, and `job` the id of the job that causes it. `advice` is a
+    sentence with a command, or empty.
     """
 
     since = 10
@@ -25,6 +29,7 @@ class SymptomInfo(BaseMessage, frozen=True):
     detail: str
     jobs: int
     job: int | None
+    advice: Annotated[str, Since(11)] = ""
 
 
 class ConcernInfo(BaseMessage, frozen=True):

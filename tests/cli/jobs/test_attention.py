@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 
 import pytest
@@ -44,6 +45,16 @@ def test_exit_status_follows_the_worst_symptom(raftd, queue, tube):
     assert raftd("attention --json").output == ""
 
 
+def test_advised_command_clears_the_alarm_and_keeps_the_policy(raftd, queue, tube):
+    id = stall(queue, tube)
+    queue.set_policy(tube, {"max_wait_s": MAX_WAIT_S, "max_attempts": 7})
+    wait_for_line(raftd, "attention", tube)
+    raftd(re.search("`raftd (.*)`", raftd("attention", 2).stdout)[1])
+    assert raftd("attention").output == ""
+    assert "max_attempts" in raftd(f"tube show {tube}").stdout
+    queue.delete(id)
+
+
 def test_unreachable_cluster_is_critical(raftd):
     (port,) = free_ports(1)
     assert "no node is reachable" in raftd(f"attention --url 127.0.0.1:{port}", 2).stderr
@@ -74,7 +85,7 @@ def test_list_survives_the_leader_and_reports_a_lost_quorum(raftd, tmp_path):
         successor = cluster.leader()
         for node in cluster.running:
             wait_for_line(raftd, f"attention --url {url(cluster, node)}", "tube mail")
-        down, stalled = raftd(command, 2).stdout.splitlines()
+        stalled, _advice, down = raftd(command, 2).stdout.splitlines()
         assert down == f"CRITICAL node {leader}: The node is down or unreachable."
         assert stalled.endswith("The tube is paused.")
         cluster.kill(successor)

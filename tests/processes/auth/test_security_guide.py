@@ -18,7 +18,7 @@ from contextlib import ExitStack
 import pytest
 import yaml
 
-from raftd.client import Client
+from raftd.client import Client, NotAuthorized
 from raftd.client.admin_connection import AdminConnection, NodeNotListening
 from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
@@ -327,3 +327,31 @@ def test_lost_laptop_is_locked_out_while_the_application_keeps_working(site, mon
         assert queue.put("mail", "")
     run("raftd tls revoke tls/mailer.pem --config cluster.yaml")
     assert run("raftd token revoke mailer ci").endswith("mailer:\n    certificate, if issued\n")
+
+
+def test_attention_names_the_clients_of_another_node(site):
+    def make_url(node, client):
+        query = "ca={}&certificate={}&key={}".format(*site.find_files(client))
+        return "raftds://{}:{}?".format(*site.address(node, "client")) + query
+
+    def run(command):
+        arguments = *shlex.split(command), "--url", make_url(1, "operator")
+        return forks.run(*arguments, cwd=site.directory).stdout
+
+    run("raftd init operator --out operator.token")
+    run("raftd user add shop --role producer")
+    site.run("raftd tls client shop --renew --days 2 --config cluster.yaml")
+    site.copy(["shop.pem"], "shop")
+    with Client(make_url(2, "shop"), timeout=20) as queue:
+        with pytest.raises(NotAuthorized):
+            queue.put_many("mail", [""] * 300)
+        found = run("raftd attention")
+        assert found.startswith("CRITICAL node 2: 300 puts of user shop were refused")
+        assert "The certificate “shop” of a connected client expires in 48 h." in found
+        run(re.search("`(raftd grant .*)`", found)[1])
+        assert queue.put("mail", "")
+        assert run("raftd attention").startswith("WARNING node 2: The certificate “shop”")
+        site.follow(find_task("renew a client certificate"), client="shop")
+    with Client(make_url(2, "shop"), timeout=20) as queue:
+        assert queue.put("mail", "")
+        assert "certificate" not in run("raftd attention")
