@@ -29,7 +29,7 @@ def check_never_voted(fs: FileSystem, directory: str, was_opened: bool) -> None:
     """Raise CorruptionError if a directory without a readable vote file may have had a vote (R1).
 
     A node creates `log/` after its vote file, and can vote while `log/` is still empty. However,
-    an operator can create it too, for example as a mount point. `was_opened` tells the two apart:
+    an operator can create it too, for example as a mount point. `was_opened` distinguishes them:
     it is the result of `has_been_opened` before this process took the lock.
     """
     problem = (

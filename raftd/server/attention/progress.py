@@ -133,7 +133,7 @@ class TubeProgress:
     def judge_wait(self, is_idle: bool = False) -> Harm:
         """Return the harm of the current wait. `is_idle`: no job finishes, and none is expected to.
 
-        A declared `max_wait_s` overrides what the tube's rate limit and its past suggest.
+        A declared `max_wait_s` takes precedence over the rate limit and the usual wait.
         """
         if not self._declared_s and self.find_reason()[0] == _RATE_LIMITED:
             return Harm.NONE

@@ -32,7 +32,7 @@ Kind = Literal[
 
 
 class Harm(IntEnum):
-    """What a symptom does to jobs, worst first. It determines the symptom's level and rank."""
+    """The effect of a symptom on jobs, worst first. It determines the level and the rank."""
 
     #: New jobs are rejected, or a large part of the jobs is lost or fails permanently.
     LOSING = 1
