@@ -183,7 +183,7 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/performance.md": {"raftd bench": _BENCHMARK},
     "docs/queues.md": {
-        "raftd tube set sms max_attempts": Step(before="start_guide queues"),
+        "raftd tube set sms --update max_attempts": Step(before="start_guide queues"),
         "raftd work": Step(until="grep -E 'done,|dead after' $OUTPUT", after="stop_worker"),
     },
     "docs/reference/http-behavior.md": {

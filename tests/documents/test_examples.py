@@ -95,6 +95,12 @@ def test_commands_and_options_exist(page):
             assert not find_unknown_words(shlex.split(words, comments=True)), line
 
 
+@pytest.mark.parametrize("page", TEXTS)
+def test_commands_keep_the_other_fields_of_a_policy(page):
+    """A reader can follow several guides for the same tube."""
+    assert re.findall(r"raftd tube set \w+\s+\w+=.*", TEXTS[page]) == []
+
+
 def test_output_is_compared():
     (example,) = find_examples("```console\n$ echo \\\n  x\nid: 1, …\n```\n")
     assert example.command == "echo \\\n  x"

@@ -50,7 +50,7 @@ def set_policy(
 
     With --update, omitted fields do not change.
 
-    Example: raftd tube set mail max_attempts=5 'backoff=[10, 60, 600]' dead_letter=mail.dead
+    Example: raftd tube set mail --update max_attempts=5 'backoff=[1, 60]' dead_letter=mail.dead
     """
     from raftd.common.yamlfile import to_yaml
 
