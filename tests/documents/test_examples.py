@@ -101,6 +101,13 @@ def test_commands_keep_the_other_fields_of_a_policy(page):
     assert re.findall(r"raftd tube set \w+\s+\w+=.*", TEXTS[page]) == []
 
 
+@pytest.mark.parametrize("page", TEXTS)
+def test_kicks_of_a_tube_have_a_count(page):
+    """By default, the command kicks only the first job, which may not be the reader's."""
+    kicks = re.findall(r"raftd kick \w[^`\n]*", TEXTS[page])
+    assert [kick for kick in kicks if "--all" not in kick and "--count" not in kick] == []
+
+
 def test_output_is_compared():
     (example,) = find_examples("```console\n$ echo \\\n  x\nid: 1, …\n```\n")
     assert example.command == "echo \\\n  x"
