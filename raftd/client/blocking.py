@@ -539,7 +539,8 @@ class Client(ThreadDriver):
 
         The job becomes ready after `delay` seconds or at the time `run_at`. `ttr` and `priority`
         default to the values in the tube's policy, or 60 seconds and 65,536. `key` is an
-        idempotency key: repeating the put within an hour returns the id of the original job.
+        idempotency key: repeating the put returns the id of the original job. A key lasts for an
+        hour, or less if memory is short.
 
         `headers` are text that accompanies the job. An attempt fails after running for
         `time_limit` seconds, which defaults to the value in the tube's policy.

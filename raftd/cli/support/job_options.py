@@ -71,8 +71,8 @@ _NEW_JOB_OPTIONS = (
 )
 key_option = click.option(
     "--key",
-    help="Idempotency key: repeating the put with this key within an hour creates no jobs and "
-    "prints the original ids.",
+    help="Idempotency key: repeating the put with this key creates no jobs and prints the original "
+    "ids. A key lasts for an hour, or less if memory is short.",
 )
 
 
