@@ -8,6 +8,7 @@ from raftd.client.calls.base import Call
 from raftd.schema import operations as o
 from tests.browser.conftest import get_origin
 from tests.browser.harness import confirm, press, wait_for_message, wait_for_tile
+from tests.paths import ROOT
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
@@ -55,6 +56,29 @@ def test_replay_is_offered_only_for_jobs_that_can_exist(cluster, queue, open_pag
     queue.reserve("discarded").bury()
     page.get_by_role("button", name="Replay them …").first.wait_for()
     assert discarded.get_by_role("button").count() == 0
+
+
+def test_recipe_for_a_bad_deployment_loses_no_job(cluster, queue, open_page):
+    guide = (ROOT / "docs/dashboard.md").read_text()
+    assert "1. Pause the tube" in guide
+    assert "3. Resume the tube, and select *Replay them*" in guide
+    queue.set_policy("billing", {"max_attempts": 1, "dead_letter": "billing.dead"})
+    ids = queue.put_many("billing", ["failed", "failed", "remaining"])
+    for _ in range(2):
+        queue.reserve("billing").fail("KeyError: 'card'")
+    page = open_page(get_origin(cluster, 1), "#/tube/billing")
+    press(page, "Pause …")
+    confirm(page, "Pause tube")
+    page.get_by_text("The tube is paused until resumed.").wait_for()
+    assert queue.reserve("billing", timeout=0) is None  # the faulty worker
+    press(page, "Resume")
+    wait_for_message(page, "Resumed billing.")
+    press(page, "Replay them …")
+    confirm(page, "Replay 2 jobs")
+    wait_for_message(page, "Replayed 2 jobs.")
+    for _ in ids:
+        queue.reserve("billing", timeout=0).delete()
+    assert [queue.wait(id, 20).outcome for id in ids] == ["done"] * 3
 
 
 def test_retries_and_ended_jobs_are_listed(cluster, queue, open_page):

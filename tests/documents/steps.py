@@ -232,7 +232,9 @@ STEPS: dict[str, dict[str, Step]] = {
         # One attempt of the first task, and three of the second.
         "python send.py b": Step(after="test $(grep -c 'Executing task' $WORKER_LOG) = 4"),
     },
-    "docs/slow-puts.md": {"python": Step(before="start_guide slow-puts")},
+    "docs/slow-puts.md": {
+        "python": Step(before="start_guide slow-puts", after="awk '{ exit $5 >= $2 }' $OUTPUT")
+    },
     "docs/testing.md": {
         ".ci/run": _TESTS,
         "pytest": _TESTS,
