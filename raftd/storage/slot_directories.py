@@ -14,8 +14,8 @@ from random import Random
 
 from raftd.common.addresses import SLOTS
 from raftd.errors import ADVICE, CorruptionError, StorageError
-from raftd.storage.diverged_copy import move_copies
 from raftd.storage.directory_owner import has_been_opened, has_entries
+from raftd.storage.diverged_copy import move_copies
 from raftd.storage.filesystem import FileSystem, RealFileSystem
 from raftd.storage.segment_format import new_id
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
