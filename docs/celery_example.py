@@ -9,13 +9,12 @@ from tempfile import TemporaryDirectory
 
 from celery import Celery
 
+import raftd.celery
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster
 
 app = Celery("example")
-app.conf.task_acks_late = True
-app.conf.task_reject_on_worker_lost = True
-app.conf.worker_prefetch_multiplier = 1
+raftd.celery.configure(app)
 
 
 @app.task(name="square")
@@ -40,8 +39,7 @@ def main() -> None:
         print(f"started three nodes; node {cluster.leader()} is the leader")
         addresses = [cluster.address(node, "client") for node in cluster.nodes]
         url = "raftd://" + ",".join(f"{host}:{port}" for host, port in addresses)
-        # For this process and the worker.
-        os.environ["CELERY_BROKER_URL"] = os.environ["CELERY_RESULT_BACKEND"] = url
+        os.environ["RAFTD_URL"] = url  # for this process and the worker
         command = "-m celery --quiet --app celery_example worker --pool solo --without-mingle"
         worker = subprocess.Popen([sys.executable, *command.split()], cwd=Path(__file__).parent)
         try:

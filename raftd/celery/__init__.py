@@ -1,6 +1,7 @@
 """Celery's result backend, and the parts of its worker that must know about raftd.
 
-    app = Celery(broker="raftd://a,b,c:11301", backend="raftd://a,b,c:11301")
+    app = Celery("shop")
+    raftd.celery.configure(app, "raftd://a,b,c:11301")
 
 Celery finds the backend through an entry point. Importing this package connects the signal
 handlers. The transport in `raftd.kombu` also imports it, and works without the backend.
@@ -19,6 +20,7 @@ Read the files in this order:
 10. `mingle.py`: lets a starting worker ask the others for the revoked tasks.
 11. `expiry.py`: skips the prefetched tasks whose time to live has elapsed.
 12. `invalid.py`: buries the messages that a worker cannot read.
+13. `settings.py`: applies the recommended settings, and warns of settings that can lose tasks.
 """
 
 from __future__ import annotations
@@ -29,3 +31,6 @@ from raftd.client.brokers.versions import check_imports
 
 with check_imports("celery"):
     import_module("raftd.celery.signals")
+    from raftd.celery.settings import configure
+
+__all__ = ["configure"]

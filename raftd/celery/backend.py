@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,6 +16,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from raftd.celery import endings, read_ahead, signals  # noqa: F401 - `signals` marks follow-up puts
 from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, FinishedMember, abandon_on_error
+from raftd.celery.settings import NAMESPACE_SETTING, check_namespace
 from raftd.client import Client, RaftdError, Refused, ResultGone
 from raftd.client.brokers.batches import Steps, run_steps
 from raftd.client.brokers.bounded_client import bound_outside_worker
@@ -36,8 +36,6 @@ Meta = dict[str, Any]
 #: Minimum time in seconds for which a chord keeps its finished members. Unlike with Redis, later
 #: members do not extend that time.
 _MIN_CHORD_S = 7 * 86_400
-#: A namespace is part of a tube name. With a semicolon, it could match the grants of another one.
-_NAMESPACE = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 #: The state of a task whose result was evicted. With FAILURE, the rest of its workflow would fail.
 EVICTED = "EVICTED"
 
@@ -88,12 +86,8 @@ class RaftdBackend(KeyValueStoreBackend):
         read_ahead.extend_results(self.app.AsyncResult)
         read_ahead.extend_groups(self.app.GroupResult)
         transport_options = self.app.conf.get("result_backend_transport_options") or {}
-        self._namespace = transport_options.get("namespace", DEFAULT_NAMESPACE)
-        if not (isinstance(self._namespace, str) and _NAMESPACE.fullmatch(self._namespace)):
-            raise exceptions.ImproperlyConfigured(
-                f"invalid namespace {self._namespace!r} in result_backend_transport_options: must "
-                "be 1 to 100 letters, digits, periods, hyphens or underscores"
-            )
+        default = self.app.conf.get(NAMESPACE_SETTING, DEFAULT_NAMESPACE)
+        self._namespace = check_namespace(transport_options.get("namespace", default))
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: Meta | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url})

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from weakref import ref
 
 from celery import signals, states
+from celery.concurrency import prefork
 from celery.exceptions import SoftTimeLimitExceeded, WorkerShutdown
 from kombu.exceptions import EncodeError
 
@@ -24,6 +25,7 @@ from raftd.celery.expiry import add_expiry_check
 from raftd.celery.invalid import bury_invalid_messages
 from raftd.celery.pools import correct_pool, find_size
 from raftd.celery.reports import add_reports, task_retried, task_revoked
+from raftd.celery.settings import warn_of_unsafe_settings
 from raftd.client import Client, RaftdError, StaleToken
 from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.follow_ups import (
@@ -124,6 +126,7 @@ def _worker_started(sender: Any, **options: Any) -> None:
     celery_worker_created.set()  # with another broker, this module is imported after `worker_init`
     celery_worker_started.set()
     if _is_raftd(sender.connection.transport):
+        warn_of_unsafe_settings(sender.app, isinstance(sender.pool, prefork.TaskPool))
         correct_pool(sender)
         bury_invalid_messages(sender)
         signals.task_revoked.connect(partial(_task_revoked, ref(sender)), weak=False)

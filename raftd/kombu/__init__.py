@@ -1,6 +1,8 @@
 """A kombu transport that lets Celery use raftd as its broker.
 
-    app = Celery(broker="raftd://a,b,c:11301")
+    connection = kombu.Connection("raftd://a,b,c:11301")
+
+Celery applications call `raftd.celery.configure` instead.
 
 A queue is a tube, and a message is a job. The binding of a queue to an exchange is stored as an
 empty declared tube, `kombu;EXCHANGE;ROUTING-KEY;QUEUE`.

@@ -201,6 +201,7 @@ def test_worker_warns_once_if_early_acknowledgements_defeat_a_policy(worker):
     worker.wait_for_text("started", "task", 8)
     worker.wait_for_text("worker.log", "set task_acks_late", 3)
     log = worker.read("worker.log")
+    assert log.count("can lose tasks if one of its processes is killed: task_acks_late is off") == 1
     assert [log.count(f"tube {tube} ({tube})") for tube in policies] == [1, 1, 1, 0]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -85,6 +86,19 @@ APPLICATIONS = {
     ),
 }
 IMPORTS = "import asyncio, functools, importlib, os\nfrom raftd.client import Client\n"
+#: A task that records its process, and waits to be killed in its first two runs.
+KILLED_TASK = """
+
+@app.task(name="work")
+def work():
+    import os, time
+    with open("runs", "a+") as file:
+        print(os.getpid(), file=file)
+        file.seek(0)
+        count = len(file.readlines())
+    time.sleep(120 if count < 3 else 0)
+    return count
+"""
 DJANGO_SETTINGS = "from tests.shop.django_settings import *\n"
 
 
@@ -134,6 +148,34 @@ def test_application_works_and_is_isolated(cluster, tmp_path, role):
         for tube in tubes:
             with pytest.raises(NotAuthorized, match=f"user {name}ping lacks the right put on"):
                 other.put(tube, "")
+
+
+def test_celery_task_runs_again_after_its_process_and_its_worker_are_killed(cluster, tmp_path):
+    pytest.importorskip("celery", reason="requires pip install 'raftd[celery]'")
+    url, settings = add_application(cluster, "celery", "killed")
+    (tmp_path / "store.py").write_text(settings + KILLED_TASK)
+    (runs := tmp_path / "runs").touch()
+    place = {"cwd": tmp_path, "env": os.environ | {"RAFTD_URL": url}, "start_new_session": True}
+
+    def start(*arguments):
+        process = subprocess.Popen([sys.executable, *arguments], stderr=log, **place)
+        stack.callback(kill, process)
+        return process
+
+    def wait_for_run(number):
+        return int(wait_for(lambda: runs.read_text().split()[number - 1 :], 60)[0])
+
+    with ExitStack() as stack:
+        log = stack.enter_context((tmp_path / "log").open("w"))
+        sender = start("-c", "import store; assert store.work.delay().get(timeout=120) == 3")
+        arguments = f"-m {APPLICATIONS['celery'][0]} --without-mingle".split()
+        worker = start(*arguments)
+        os.kill(wait_for_run(1), signal.SIGKILL)
+        wait_for_run(2)
+        kill(worker)
+        start(*arguments)
+        assert sender.wait(120) == 0, (tmp_path / "log").read_text()
+    assert "can lose tasks" not in (tmp_path / "log").read_text()
 
 
 def test_celery_worker_starts_although_its_quota_is_exhausted(cluster, tmp_path):

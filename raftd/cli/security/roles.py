@@ -26,14 +26,11 @@ ROLES = {
 #: The settings of each framework. The user's name is the namespace of its results and exchanges.
 _SETTINGS = {
     "celery": """\
-import os
+import raftd.celery
 from celery import Celery
 
-app = Celery("{user}", broker=os.environ["RAFTD_URL"], backend=os.environ["RAFTD_URL"])
-app.conf.task_default_queue = "{queue}"
-app.conf.result_backend_transport_options = {{"namespace": "{user}"}}
-app.conf.control_exchange = "{user}"
-app.conf.event_exchange = app.conf.event_queue_prefix = "{user}.events\"""",
+app = Celery("{user}")
+raftd.celery.configure(app, namespace="{user}")""",
     "dramatiq": """\
 import functools
 import dramatiq
@@ -117,4 +114,7 @@ def describe_settings(role: str, user: str, tubes: Sequence[str]) -> str:
     prefix, star, suffix = tubes[0].partition("*")
     is_name = not star or (prefix[-1:].isalnum() and not suffix)
     queue = prefix if is_name else f"{prefix}{user}{suffix}"
-    return _SETTINGS.get(role, "").format(user=user, queue=queue)
+    settings = _SETTINGS.get(role, "").format(user=user, queue=queue)
+    if role == "celery" and queue != user:
+        settings += f'\napp.conf.task_default_queue = "{queue}"'
+    return settings

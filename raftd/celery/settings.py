@@ -1,0 +1,147 @@
+"""The recommended settings, and the warning of a worker whose settings can lose tasks.
+
+`configure` replaces Celery's own defaults, which every other source of settings precedes. Defaults
+that are added with `app.add_defaults` would instead precede those of `config_from_object`.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from celery import Celery, signals
+from celery.app.defaults import _TO_OLD_KEY
+from celery.exceptions import ImproperlyConfigured
+
+from raftd.client.url import parse_addresses, url_or_default
+from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
+
+log = logging.getLogger("raftd.celery")
+
+#: The default of the result backend's option `namespace`. It is a setting of its own, because the
+#: application can replace the dictionary of those options.
+NAMESPACE_SETTING = "raftd_namespace"
+#: A namespace is part of a tube name. With a semicolon, it could match the grants of another one.
+_NAMESPACE = re.compile(r"[A-Za-z0-9_.-]{1,100}")
+_RECOMMENDED = {
+    "task_acks_late": True,
+    "task_reject_on_worker_lost": True,
+    "worker_prefetch_multiplier": 1,
+}
+#: Maximum number of tasks that the warning names for each setting.
+_MAX_NAMES = 3
+
+#: The arguments of the last call of `configure` for each application.
+_arguments: WeakKeyDictionary[Celery, tuple[str | None, str | None]] = WeakKeyDictionary()
+
+
+def configure(app: Celery, url: str | None = None, *, namespace: str | None = None) -> None:
+    """Make raftd the broker and result backend of `app`, with settings that lose no task.
+
+    The application's own settings take precedence, whether it sets them before or after this call.
+    The configuration is not loaded early, and no connection is opened.
+
+    `url` defaults to the application's broker if that is raftd, then to $RAFTD_URL, and then to the
+    local node. `namespace` is the name of a user with the role `celery`. It names the default
+    queue, the results, and the exchanges for events and remote control. It defaults to the `user`
+    in the URL; without a namespace, or with "", Celery's default names apply.
+
+    Raises ValueError for an invalid `url`, and ImproperlyConfigured for an invalid `namespace`.
+    """
+    if url is not None:
+        parse_addresses(url)
+        parse_parameters(url)
+    if namespace not in (None, ""):
+        check_namespace(namespace)
+    _arguments[app] = url, namespace
+
+    def apply_early() -> dict[str, Any]:
+        _apply(app)
+        return {}
+
+    # This runs now or with the first load, before any receiver of the signal can bind a task.
+    app.add_defaults(apply_early)
+    app.on_after_configure.connect(_configuration_loaded)  # `config_from_object` can load again
+
+
+def check_namespace(namespace: object) -> str:
+    """Return a valid namespace. Raises ImproperlyConfigured."""
+    if not (isinstance(namespace, str) and _NAMESPACE.fullmatch(namespace)):
+        raise ImproperlyConfigured(
+            f"invalid namespace {namespace!r}: must be 1 to 100 letters, digits, periods, hyphens "
+            "or underscores"
+        )
+    return namespace
+
+
+def _configuration_loaded(sender: Celery, **options: Any) -> None:
+    if sender in _arguments:
+        _apply(sender)
+
+
+def _apply(app: Celery) -> dict[str, str]:
+    """Load the configuration, and replace its defaults. Return the key of each setting."""
+    conf, (url, namespace) = app.conf.finalize(), _arguments[app]
+    defaults = conf.maps[-1]
+    url = url_or_default(url or _find_broker(conf))
+    settings = {**_RECOMMENDED, "broker_url": url, "result_backend": url}
+    if namespace is None:
+        namespace = parse_parameters(url).get("user")
+    if namespace:
+        settings |= dict.fromkeys(
+            ("task_default_queue", "control_exchange", NAMESPACE_SETTING), namespace
+        )
+        settings |= dict.fromkeys(("event_exchange", "event_queue_prefix"), f"{namespace}.events")
+    # If the application uses the names of Celery 3, so do the defaults.
+    keys = {name: name if name in defaults else _TO_OLD_KEY.get(name, name) for name in settings}
+    defaults.update({keys[name]: value for name, value in settings.items()})
+    if isinstance(options := conf.broker_transport_options, dict):
+        options.setdefault("queue_order_strategy", "round_robin")
+    return keys
+
+
+def _find_broker(conf: Any) -> str | None:
+    """Return the first URL of the broker, or None unless the broker is raftd."""
+    urls = conf.broker_url or ""
+    url = urls.partition(";")[0] if isinstance(urls, str) else urls[0]
+    return url if url.startswith((SCHEME, SECURE_SCHEME)) else None
+
+
+def _worker_created(sender: Any, **options: Any) -> None:
+    """Store the settings as changes, because a spawned pool process receives no defaults."""
+    if (app := sender.app) in _arguments:
+        app.conf.update({key: app.conf[name] for name, key in _apply(app).items()})
+
+
+signals.worker_init.connect(_worker_created)
+
+
+def warn_of_unsafe_settings(app: Celery, has_processes: bool) -> None:
+    """Log one warning if a worker can lose tasks. `has_processes` is true for the prefork pool."""
+    tasks = {name: task for name, task in app.tasks.items() if not name.startswith("celery.")}
+    unsafe = {
+        "task_acks_late": [name for name, task in tasks.items() if not task.acks_late],
+        "task_reject_on_worker_lost": [
+            name
+            for name, task in tasks.items()
+            if has_processes and not task.reject_on_worker_lost
+            if not getattr(task, "retry_on_worker_lost", False)  # from Celery 5.7
+        ],
+    }
+    causes = [f"{setting} is off for {_list(names)}" for setting, names in unsafe.items() if names]
+    if app.conf.worker_deduplicate_successful_tasks:
+        causes.append("worker_deduplicate_successful_tasks can skip the callback of a chord")
+    if causes:
+        log.warning(
+            "this worker can lose tasks if one of its processes is killed: %s. Call "
+            "raftd.celery.configure(app), and remove your own values of these settings (see "
+            "`raftd docs celery`)",
+            "; ".join(causes),
+        )
+
+
+def _list(names: list[str]) -> str:
+    text = ", ".join(sorted(names)[:_MAX_NAMES])
+    return text if len(names) <= _MAX_NAMES else f"{text} and {len(names) - _MAX_NAMES:,} more"

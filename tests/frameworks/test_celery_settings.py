@@ -1,0 +1,144 @@
+"""`raftd.celery.configure`, and the warning of a worker whose settings can lose tasks."""
+
+from __future__ import annotations
+
+import pickle
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+
+from raftd.celery import configure, settings  # noqa: E402
+from raftd.cli.security.roles import describe_settings  # noqa: E402
+
+URL, OWN_URL = "raftd://127.0.0.1:21001", "raftd://127.0.0.1:21002"
+create_app = partial(celery.Celery, set_as_current=False)
+
+OWN = {"task_acks_late": False, "broker_url": OWN_URL, "broker_transport_options": {"a": 1}}
+OLD = {"CELERY_ACKS_LATE": False, "BROKER_URL": OWN_URL, "BROKER_TRANSPORT_OPTIONS": {"a": 1}}
+DJANGO = {f"CELERY_{name.upper()}": value for name, value in OWN.items()}
+#: Ways in which an application can set the same three settings.
+SOURCES = {
+    "update": lambda app: app.conf.update(OWN),
+    "defaults": lambda app: app.add_defaults(OWN),
+    "object": lambda app: app.config_from_object(SimpleNamespace(**OWN)),
+    "old object": lambda app: app.config_from_object(SimpleNamespace(**OLD)),
+    "django": lambda app: app.config_from_object(SimpleNamespace(**DJANGO), namespace="CELERY"),
+}
+
+
+@pytest.fixture(autouse=True)
+def set_url(monkeypatch):
+    monkeypatch.setenv("RAFTD_URL", URL)
+
+
+def add_task(app, name="work", **options):
+    def work():
+        pass
+
+    return app.task(work, name=name, shared=False, **options)
+
+
+def test_defaults_are_safe_and_lazy():
+    configure(app := create_app())
+    task = add_task(app)
+    assert not app.configured
+    assert (task.acks_late, task.reject_on_worker_lost) == (True, True)
+    assert app.conf.broker_url == app.backend.url == URL
+    assert app.conf.worker_prefetch_multiplier == 1
+    assert app.conf.broker_transport_options == {"queue_order_strategy": "round_robin"}
+    assert (app.conf.task_default_queue, app.backend._namespace) == ("celery", "celery")
+    assert not create_app().conf.task_acks_late
+
+
+@pytest.mark.parametrize("order", ["set configure", "configure set", "configure load set"])
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize("source", SOURCES)
+def test_own_settings_take_precedence(source, is_loaded, order):
+    steps = {
+        "set": SOURCES[source],
+        "configure": partial(configure, namespace="shop"),
+        "load": lambda app: app.conf.finalize(),
+    }
+    app = create_app()
+    for step in ["load"] * is_loaded + order.split():
+        steps[step](app)
+    conf = app.conf
+    assert (conf.task_acks_late, conf.broker_url) == (False, OWN_URL)
+    assert conf.broker_transport_options["a"] == 1
+    assert (conf.task_reject_on_worker_lost, conf.task_default_queue) == (True, "shop")
+
+
+def test_backend_follows_the_broker_unless_a_url_is_given(monkeypatch):
+    configure(app := create_app(broker=f"{OWN_URL};{URL}"))
+    assert app.backend.url == OWN_URL
+    monkeypatch.setenv("CELERY_BROKER_URL", OWN_URL)
+    configure(app := create_app(), URL)
+    assert (app.conf.broker_url, app.backend.url) == (OWN_URL, URL)
+    configure(app := create_app(backend="cache+memory://"))
+    assert type(app.backend).__name__ == "CacheBackend"
+
+
+@pytest.mark.parametrize(("given", "used"), [(None, "shop"), ("mail", "mail"), ("", "celery")])
+def test_namespace_defaults_to_the_user_in_the_url(given, used):
+    configure(app := create_app(), f"{URL}?user=shop&password=file", namespace=given)
+    app.conf.finalize().result_backend_transport_options = {"global_keyprefix": "a"}
+    assert app.conf.task_default_queue == app.conf.control_exchange == used
+    assert app.backend._namespace == used
+    events = "celeryev" if given == "" else f"{used}.events"
+    assert app.conf.event_exchange == app.conf.event_queue_prefix == events
+
+
+def test_printed_settings_select_a_queue_of_the_user(monkeypatch):
+    monkeypatch.setattr(celery.Celery, "set_current", lambda app: None)
+    exec(describe_settings("celery", "shop", ["orders.*"]), names := {})
+    conf = names["app"].conf
+    assert (conf.task_default_queue, conf.control_exchange) == ("orders.shop", "shop")
+
+
+def test_invalid_arguments_are_rejected_at_once():
+    with pytest.raises(ValueError, match="invalid URL"):
+        configure(create_app(), "raftd://a:b")
+    with pytest.raises(celery.exceptions.ImproperlyConfigured, match="invalid namespace 'a;b'"):
+        configure(create_app(), namespace="a;b")
+
+
+def test_task_that_an_earlier_receiver_binds_is_safe():
+    task = add_task(app := create_app())
+    seen = []
+    app.on_after_configure.connect(lambda **options: seen.append(task.acks_late), weak=False)
+    configure(app)
+    app.conf.finalize()
+    assert seen == [True]
+
+
+@pytest.mark.parametrize("source", ["update", "old object"])
+def test_spawned_pool_process_receives_the_settings(source):
+    SOURCES[source](app := create_app())
+    configure(app, namespace="shop")
+    settings._worker_created(SimpleNamespace(app=app))
+    previous = celery.current_app._get_current_object()
+    copy = pickle.loads(pickle.dumps(app))
+    previous.set_current()
+    assert (copy.conf.task_acks_late, copy.conf.task_reject_on_worker_lost) == (False, True)
+    assert (copy.backend.url, copy.backend._namespace) == (OWN_URL, "shop")
+
+
+@pytest.mark.parametrize(
+    ("options", "has_processes", "cause"),
+    [
+        ({}, True, None),
+        ({"acks_late": False}, False, "task_acks_late is off for a, b, c and 1 more"),
+        ({"reject_on_worker_lost": False}, True, "task_reject_on_worker_lost is off for a, b, c"),
+        ({"reject_on_worker_lost": False}, False, None),
+    ],
+)
+def test_warning_names_the_settings_and_tasks(caplog, options, has_processes, cause):
+    configure(app := create_app())
+    add_task(app, "safe")
+    for name in "dcba":
+        add_task(app, name, **options)
+    settings.warn_of_unsafe_settings(app, has_processes)
+    assert [f"is killed: {cause}" in text for text in caplog.messages] == [True] * bool(cause)
