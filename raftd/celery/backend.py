@@ -21,6 +21,7 @@ from raftd.client import Client, RaftdError, Refused, ResultGone
 from raftd.client.brokers.batches import Steps, run_steps
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, persist
+from raftd.client.brokers.kombu_errors import as_operational_errors
 from raftd.client.brokers.pipeline import close_pipeline, open_pipeline
 from raftd.client.brokers.result_links import AwaitedResults, Ending, next_task, to_members_key
 from raftd.client.brokers.result_store import ResultStore
@@ -108,6 +109,7 @@ class RaftdBackend(KeyValueStoreBackend):
     def _values(self) -> ResultStore:
         return ResultStore(self._client, self._namespace)
 
+    @as_operational_errors()
     def _persist(self, call: Callable[[], T]) -> T:
         """Return the result of `call`. A task waits for the cluster."""
         return persist(self._client, call)
@@ -349,6 +351,7 @@ class RaftdBackend(KeyValueStoreBackend):
         ttl_s = max(ttl_s, _MIN_CHORD_S) if ttl_s else None
         return ChordState(self._client, self._namespace, self._to_header_key(group_id), ttl_s)
 
+    @as_operational_errors()
     def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **options: Any) -> None:
         """Start a chord. If its header has nested groups, store their structure."""
         group_id, results = header_result_args
@@ -371,6 +374,7 @@ class RaftdBackend(KeyValueStoreBackend):
         links.set(to_members_key(key), list(map(self._to_key, task_ids)))
         open_pipeline(group_id, task_ids)
 
+    @as_operational_errors()
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the size of a header. Celery calls this just before it sends the last member."""
         close_pipeline(group_id)

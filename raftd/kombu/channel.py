@@ -29,6 +29,7 @@ from raftd.client import (
 )
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import current_attempt, mark_retry, persist, publish
+from raftd.client.brokers.kombu_errors import as_operational_errors
 from raftd.client.brokers.pipeline import find_pipeline
 from raftd.client.brokers.reports import STARTED, AttemptReport, delete_reported
 from raftd.client.brokers.result_links import next_task, request_notices
@@ -148,6 +149,7 @@ class Channel(virtual.Channel):
 
     # -- publish ------------------------------------------------------------------------------
 
+    @as_operational_errors()
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any
     ) -> None:
@@ -357,6 +359,7 @@ class Channel(virtual.Channel):
             return None
         return message
 
+    @as_operational_errors()
     def _get(self, queue: str) -> dict[str, Any]:
         while (job := self._client.reserve(self.find_tube(queue), timeout=0)) is not None:
             if (message := self._receive(job)) is not None:
@@ -400,6 +403,7 @@ class Channel(virtual.Channel):
     def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
         return to_rabbitmq_queue_arguments(arguments, **options)
 
+    @as_operational_errors()
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
         if not passive:
             return persist(self._client, partial(super().queue_declare, queue, **options))
@@ -450,6 +454,7 @@ class Channel(virtual.Channel):
         except Refused as reason:  # the tube is already undeclared, or it has reserved jobs
             log.debug("%s", reason)
 
+    @as_operational_errors()
     def _queue_bind(self, exchange: str, routing_key: str, pattern: object, queue: str) -> None:
         is_temporary, expires_s, _ = self.connection.lifetimes.get(queue, Lifetime())
         # Consumers do not renew a binding's lease, so the session must keep the binding alive.
@@ -469,6 +474,7 @@ class Channel(virtual.Channel):
             default = self._transport.routes.find_exchange_type(exchange) or default
         return super().typeof(exchange, default)
 
+    @as_operational_errors()
     def get_table(self, exchange: str) -> list[tuple[str, object, str]]:
         """Return the bindings of an exchange."""
         table = []
@@ -491,6 +497,7 @@ class Channel(virtual.Channel):
             limit = min(8 * limit, _MAX_BINDINGS)
         return tubes
 
+    @as_operational_errors()
     def queue_unbind(
         self, queue: str, exchange: str = "", routing_key: str = "", *arguments: Any, **options: Any
     ) -> None:
@@ -499,6 +506,7 @@ class Channel(virtual.Channel):
         self._transport.routes.remove_binding(exchange, tube)
         self._undeclare(tube)
 
+    @as_operational_errors()
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any
     ) -> None:
@@ -514,14 +522,17 @@ class Channel(virtual.Channel):
         self._exclusive.discard(queue)
         self._consumed.discard(queue)
 
+    @as_operational_errors()
     def _size(self, queue: str) -> int:
         stats = self._bounded().stats(self.find_tube(queue))
         return stats.ready if stats is not None else 0
 
+    @as_operational_errors()
     def _purge(self, queue: str) -> int:
         tube = self.find_tube(queue)
         return self._client.clear(tube, "delayed") + self._client.clear(tube, "ready")
 
+    @as_operational_errors()
     def close(self) -> None:
         """Close the channel and delete its temporary queues, which would otherwise outlive it."""
         self._transport.check_process()

@@ -20,6 +20,7 @@ from raftd.client import (
     Refused,
 )
 from raftd.client.brokers.follow_ups import persist
+from raftd.client.brokers.kombu_errors import as_operational_errors
 from raftd.client.brokers.support import (
     acquire_client,
     release_client,
@@ -108,6 +109,7 @@ class Transport(virtual.Transport):
         core = self.raftd.core
         return core.token, core.ended_sessions
 
+    @as_operational_errors()
     def _connect(self) -> Client:
         url = _find_url(self.client)
         # A task keeps trying, so kombu has no opportunity to switch to an alternate URL.
@@ -143,6 +145,7 @@ class Transport(virtual.Transport):
         # sum() calls every channel. any() would stop at the first one with a message.
         return sum(channel.deliver_next() for channel in [*self.channels]) > 0
 
+    @as_operational_errors()
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
         """Wait for a message and deliver it. Raises socket.timeout.
 

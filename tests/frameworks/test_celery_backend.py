@@ -16,7 +16,14 @@ celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raf
 from celery.app.task import Context  # noqa: E402
 
 from raftd.celery.chords import ChordState  # noqa: E402
-from raftd.client import Client, Refused, ResultGone, TubeFull, Unreachable  # noqa: E402
+from raftd.client import (  # noqa: E402
+    Client,
+    OutcomeUnknown,
+    Refused,
+    ResultGone,
+    TubeFull,
+    Unreachable,
+)
 from raftd.client.brokers import batches, result_store  # noqa: E402
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt  # noqa: E402
 from raftd.client.brokers.pipeline import find_pipeline, open_pipeline  # noqa: E402
@@ -319,6 +326,30 @@ def test_frozen_chord_runs_again_unless_its_sender_is_redelivered(app, is_redeli
         finish(app, *take_requests(app))
         sent += take_requests(app)
     assert [request.args for request in sent] == [[[1, 1]]] * callbacks
+
+
+@pytest.mark.parametrize("error", [Unreachable, OutcomeUnknown])
+@pytest.mark.parametrize(
+    "action",
+    [
+        lambda app: start_chord(app, 2),
+        lambda app: app.AsyncResult("id").state,
+        lambda app: app.AsyncResult("id").forget(),
+        lambda app: app.GroupResult("id", []).save(),
+        lambda app: app.control.ping(),
+        lambda app: app.control.purge(),
+    ],
+    ids=["chord", "state", "forget", "save", "ping", "purge"],
+)
+def test_outage_raises_the_errors_of_both_kombu_and_the_client(app, monkeypatch, action, error):
+    with app.pool.acquire() as connection:  # kombu itself converts the errors of connecting
+        assert connection.default_channel
+    with monkeypatch.context() as patches:
+        patches.setattr(Core, "read", lambda *arguments: arguments[-1](error("outage")))
+        reject_operations(patches, lambda operation: error("outage"))
+        with pytest.raises(error, match="outage") as raised:
+            action(app)
+    assert isinstance(pickle.loads(pickle.dumps(raised.value)), celery.exceptions.OperationalError)
 
 
 def test_failed_member_fails_the_chord(app):
