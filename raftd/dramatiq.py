@@ -21,6 +21,7 @@ from raftd.client.brokers.follow_ups import (
     current_attempt,
     is_temporary,
     mark_retry,
+    name_action,
     persist,
     publish,
     record_errors,
@@ -413,7 +414,7 @@ class RaftdResultBackend(ResultBackend):
     def _store(self, message_key: str, result: Any, ttl: int) -> None:
         client = shared_client(self.url)
         store = ResultStore(client, self.namespace)
-        with _convert_errors(), record_errors():
+        with _convert_errors(), record_errors(), name_action("store the result"):
             value = self.encoder.encode(result)
             ttl_s = check_ttl(float(ttl) / 1000)  # Dramatiq's Redis backend also accepts text
             persist(client, partial(store.set, message_key, value, ttl_s))

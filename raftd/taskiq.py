@@ -27,6 +27,7 @@ from raftd.client.brokers.follow_ups import (
     current_attempt,
     is_temporary,
     mark_retry,
+    name_action,
     persist_async,
     record_errors,
     report_unpublished,
@@ -466,9 +467,8 @@ class RaftdResultBackend(AsyncResultBackend):
         await self._clients.close()
 
     async def set_result(self, task_id: str, result: TaskiqResult[Any]) -> None:
-        with record_errors():
-            text = result.model_dump_json()
-        await self._set(f"result {task_id}", text)
+        with record_errors(), name_action("store the result"):
+            await self._set(f"result {task_id}", result.model_dump_json())
 
     async def is_result_ready(self, task_id: str) -> bool:
         """Return whether a task has ended, even if its result was evicted."""
@@ -498,7 +498,8 @@ class RaftdResultBackend(AsyncResultBackend):
         return result
 
     async def set_progress(self, task_id: str, progress: TaskProgress[Any]) -> None:
-        await self._set(f"progress {task_id}", progress.model_dump_json())
+        with name_action("store the progress"):
+            await self._set(f"progress {task_id}", progress.model_dump_json())
 
     async def get_progress(self, task_id: str) -> TaskProgress[Any] | None:
         data = await (await self._open_store()).get(f"progress {task_id}")

@@ -17,10 +17,10 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from raftd.celery import endings, read_ahead, signals  # noqa: F401 - `signals` marks follow-up puts
 from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, FinishedMember, abandon_on_error
 from raftd.celery.settings import NAMESPACE_SETTING, check_namespace
-from raftd.client import Client, RaftdError, Refused, ResultGone
+from raftd.client import Client, RaftdError, Refused, ResultGone, TooLarge
 from raftd.client.brokers.batches import Steps, run_steps
 from raftd.client.brokers.bounded_client import bound_outside_worker
-from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, persist
+from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, name_action, persist
 from raftd.client.brokers.kombu_errors import as_operational_errors
 from raftd.client.brokers.pipeline import close_pipeline, open_pipeline
 from raftd.client.brokers.result_links import AwaitedResults, Ending, next_task, to_members_key
@@ -39,6 +39,8 @@ Meta = dict[str, Any]
 _MIN_CHORD_S = 7 * 86_400
 #: The state of a task whose result was evicted. With FAILURE, the rest of its workflow would fail.
 EVICTED = "EVICTED"
+#: The fields that a task's state loses, in this order, until it fits in a job.
+_OPTIONAL_FIELDS = ("children", "args", "kwargs", "traceback")
 
 
 class _WorkerAttempt(TaskAttempt):
@@ -110,6 +112,7 @@ class RaftdBackend(KeyValueStoreBackend):
         return ResultStore(self._client, self._namespace)
 
     @as_operational_errors()
+    @name_action("use the result backend")
     def _persist(self, call: Callable[[], T]) -> T:
         """Return the result of `call`. A task waits for the cluster."""
         return persist(self._client, call)
@@ -137,6 +140,7 @@ class RaftdBackend(KeyValueStoreBackend):
         with _report_for_worker(task_id):
             super().mark_as_revoked(task_id, *args, **options)
 
+    @name_action("store the result")
     def store_result(self, task_id: str, *args: Any, **options: Any) -> Any:
         try:
             return super().store_result(task_id, *args, **options)
@@ -176,18 +180,40 @@ class RaftdBackend(KeyValueStoreBackend):
         member: FinishedMember | None = None,
         **options: Any,
     ) -> Any:
-        """Store a task's first state, if it is a success, without reading the previous state."""
-        if state != states.SUCCESS or self.app.conf.task_track_started:
-            return super()._store_result(task_id, result, state, traceback, request, **options)
+        """Store a task's state. If it is too large, omit details rather than fail the task."""
         meta = self._get_result_meta(result, state, traceback, request)
-        value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
-        storing = partial(self._values.adding, self._to_key(task_id), value, self.expires or None)
-        procedures: list[Callable[[], Steps[Any]]]
-        procedures = [storing] if member is None else [storing, member.recording]
-        results = self._persist(lambda: run_steps(self._client, *(each() for each in procedures)))
-        if not results[0]:
-            super()._store_result(task_id, result, state, traceback, request, **options)
+        meta["task_id"] = bytes_to_str(task_id)
+        optional, omitted = [name for name in _OPTIONAL_FIELDS if meta.get(name)], []
+        attempt = current_attempt.get() or TaskAttempt()
+        earlier_error = attempt.error
+        while True:
+            try:
+                self._store_meta(task_id, meta, member)
+                break
+            except TooLarge:
+                if not optional:
+                    raise
+            omitted.append(name := optional.pop(0))
+            meta[name] = [] if name == "children" else None
+            attempt.error = earlier_error
+        if omitted:
+            text = "stored the result of task %s without its %s, because it exceeded max_job_size"
+            log.warning(text, task_id, ", ".join(omitted))
         return result
+
+    def _store_meta(self, task_id: str, meta: Meta, member: FinishedMember | None) -> None:
+        """Store a state unless the task has succeeded. A first success needs no read."""
+        value, state = ensure_bytes(self.encode(meta)), meta["status"]
+        if state == states.SUCCESS and not self.app.conf.task_track_started:
+            key, ttl_s = self._to_key(task_id), self.expires or None
+            steps: list[Callable[[], Steps[Any]]] = [
+                partial(self._values.adding, key, value, ttl_s)
+            ]
+            steps += [] if member is None else [member.recording]
+            if self._persist(lambda: run_steps(self._client, *(each() for each in steps)))[0]:
+                return
+        if self._get_task_meta_for(task_id)["status"] != states.SUCCESS:
+            self._set_with_state(self.get_key_for_task(task_id), value, state)
 
     def get(self, key: bytes) -> bytes | None:
         return self._persist(partial(self._values.get, key.decode()))
@@ -383,6 +409,7 @@ class RaftdBackend(KeyValueStoreBackend):
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._persist(partial(self._chord(chord_id).extend, result.id))
 
+    @name_action("store the result in its chord")
     def on_chord_part_return(
         self,
         request: Any,

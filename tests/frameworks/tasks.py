@@ -64,6 +64,9 @@ def publish_too_much(self, how, text=""):
         with suppress(TooLarge if how == "handled" else ()):
             record.delay(large)
         return None
+    if how == "children":  # as `delay` records them
+        self.request.children.extend(app.AsyncResult(f"{n:036}") for n in range(25_000))
+        return "sent"
     if how == "errback":
         raise ValueError
     return object() if how == "encoding" else large

@@ -179,7 +179,15 @@ def test_task_with_an_oversized_result_fails_and_is_buried(celery, queue):
     result = celery.tasks.publish_too_much.delay("result")
     with pytest.raises(TooLarge):
         result.get(timeout=WAIT_S)
-    queue.delete(wait_for(lambda: queue.peek_next("celery", "buried")).id)
+    job = wait_for(lambda: queue.peek_next("celery", "buried"))
+    queue.delete(job.id)
+    assert job.error.startswith("could not store the result: TooLarge")
+
+
+def test_task_with_too_many_children_for_its_result_succeeds(celery, queue):
+    assert celery.tasks.publish_too_much.delay("children").get(timeout=WAIT_S) == "sent"
+    wait_for(lambda: not (stats := queue.stats("celery")).ready + stats.reserved)
+    assert queue.peek_next("celery", "buried") is None
 
 
 def test_task_can_handle_a_publish_error(celery, queue):

@@ -352,6 +352,27 @@ def test_outage_raises_the_errors_of_both_kombu_and_the_client(app, monkeypatch,
     assert isinstance(pickle.loads(pickle.dumps(raised.value)), celery.exceptions.OperationalError)
 
 
+@pytest.mark.parametrize("state", ["SUCCESS", "FAILURE"])
+@pytest.mark.parametrize(
+    ("field", "size"), [("children", 1_100_000), ("children", 18_000_000), ("args", 1_100_000)]
+)
+def test_result_is_stored_without_details_that_do_not_fit(app, caplog, field, size, state):
+    app.conf.result_extended = True
+    request = Context(id=str(uuid4()), args=["x" * size if field == "args" else ""])
+    request.children.append(app.AsyncResult("x" * size if field == "children" else "child"))
+    previous = current_attempt.set(attempt := TaskAttempt())
+    try:
+        app.backend.store_result(
+            request.id, KeyError() if state == "FAILURE" else 1, state, "trace", request
+        )
+    finally:
+        current_attempt.reset(previous)
+    meta = app.backend.get_task_meta(request.id)
+    assert (meta["status"], meta["traceback"], attempt.error) == (state, "trace", None)
+    assert not meta[field]
+    assert f"{field}, because it exceeded max_job_size" in caplog.text
+
+
 def test_failed_member_fails_the_chord(app):
     result, (first, second) = start_chord(app, 2)
 

@@ -351,7 +351,7 @@ def test_message_is_buried_if_its_result_is_too_large(broker, backend, worker, r
 
     dramatiq.actor(work, broker=broker, queue_name="large-result").send()
     broker.join("large-result", timeout=WAIT_MS)
-    assert "TooLarge" in raftd.peek_next("large-result", "buried").error
+    assert "could not store the result: TooLarge" in raftd.peek_next("large-result", "buried").error
 
 
 def test_result_ttl_can_be_text(broker, backend, worker):

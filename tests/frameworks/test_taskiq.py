@@ -396,6 +396,18 @@ def test_task_is_buried_if_middleware_cannot_publish(node_url, raftd):
     assert job.error.startswith("could not publish a message: TooLarge")
 
 
+def test_task_with_an_oversized_result_is_buried_with_that_cause(node_url, raftd):
+    broker = RaftdBroker(node_url, tube="taskiq-large")
+    broker.with_result_backend(RaftdResultBackend(node_url))
+
+    @broker.task
+    async def work():
+        return "x" * 1_100_000
+
+    job = run_worker(broker, [work], lambda: raftd.peek_next("taskiq-large", "buried"))
+    assert job.error.startswith("could not store the result: TooLarge")
+
+
 @pytest.mark.parametrize("handler", ["task", "retry"])
 def test_handled_publish_error_does_not_keep_the_task(node_url, raftd, handler):
     tube, calls = f"taskiq-handled-{handler}", []

@@ -107,9 +107,20 @@ def is_temporary(error: BaseException) -> bool:
 
 def report_unpublished(id: int, error: BaseException) -> str:
     """Log that the job `id` is kept because of a publish error. Return the text to store."""
-    text = f"could not publish a message: {describe_error(error)}"
+    action = vars(error).get("raftd_action", "publish a message")
+    text = f"could not {action}: {describe_error(error)}"
     log.error("job %d is not acknowledged: %r", id, text)
     return text
+
+
+@contextmanager
+def name_action(action: str) -> Iterator[None]:
+    """Make `report_unpublished` attribute an error of the block to `action`, not to a publish."""
+    try:
+        yield
+    except BaseException as error:  # includes the interruption of a task by its time limit
+        vars(error)["raftd_action"] = action
+        raise
 
 
 def rule_out_postponing() -> None:
@@ -148,7 +159,7 @@ class _Backoff:
             if now_s >= self._room_until_s:
                 raise error
         if not self._failures:
-            log.warning("a task is waiting to publish a message: %s", error)
+            log.warning("a task is waiting to publish a message or result: %s", error)
         self._failures += 1
         return ROOM_RETRY.wait_s(self._failures, SystemRandom())
 
