@@ -7,7 +7,7 @@ from typing import Any
 
 from celery.worker.consumer import Mingle
 
-from raftd.client.errors import NO_ROOM_ERRORS
+from raftd.client.errors import NO_ROOM_ERRORS, NotAuthorized
 
 log = logging.getLogger("raftd.celery")
 
@@ -16,16 +16,16 @@ _send_hello = Mingle.send_hello
 
 def enable_mingle() -> None:
     Mingle.compatible_transports.add("raftd")
-    Mingle.send_hello = _send_hello_if_room
+    Mingle.send_hello = _try_hello
 
 
-def _send_hello_if_room(step: Any, consumer: Any) -> Any:
-    """Return the replies of the other workers, or none if a quota or limit rejects the request.
+def _try_hello(step: Any, consumer: Any) -> Any:
+    """Return the replies of the other workers, or none if the request lacks room or a right.
 
     Celery would exit on the error, and the backlog would remain without a worker.
     """
     try:
         return _send_hello(step, consumer)
-    except NO_ROOM_ERRORS as error:
+    except (*NO_ROOM_ERRORS, NotAuthorized) as error:
         log.warning("could not ask other workers for revoked tasks: %s", error)
         return {}

@@ -42,14 +42,16 @@ from raftd.client.brokers.support import (
     count_allowed_copies,
     event_exchanges,
 )
-from raftd.client.calls import tubes as tube_calls
+from raftd.client.calls.rights import ReadRights
+from raftd.kombu.bindings import read_bindings, warn_of_hidden_bindings
 from raftd.kombu.messages import (
     encode_message,
     find_job_options,
+    is_event,
     is_rpc_result,
     move_options_to_headers,
 )
-from raftd.kombu.names import binding_prefix, binding_tube, parse_binding, to_private_name, to_tube
+from raftd.kombu.names import binding_prefix, binding_tube, to_private_name, to_tube
 from raftd.kombu.routes import Lifetime, Route, SessionKey
 
 log = logging.getLogger("raftd.kombu")
@@ -60,8 +62,6 @@ _PREFETCH = 100
 _AUTO_DELETE_S = 600
 #: Maximum number of queues in one atomic put.
 _QUEUES_PER_PUT = 100
-#: Sizes of the first and the largest page of bindings. Unrelated tubes fill the last page.
-_FIRST_BINDINGS, _MAX_BINDINGS = 16, 1_000
 _ORDER_STRATEGIES = ("priority", "sorted", "round_robin")
 
 
@@ -169,7 +169,7 @@ class Channel(virtual.Channel):
         level = self._get_message_priority(message)
         body = encode_message(message)
         client = self._bounded(options.get("timeout"))
-        queues = persist(client, partial(self._route, exchange, routing_key))
+        queues = persist(client, partial(self._route, exchange, routing_key, is_event(message)))
         tubes = sorted({to_tube(queue or "") for queue in queues})
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
         job_options = find_job_options(message, level, self.reverse_priority)
@@ -210,13 +210,34 @@ class Channel(virtual.Channel):
             if id and len(tubes) == 1 and is_retry and (attempt := current_attempt.get()):
                 attempt.retry_id = id
 
-    def _route(self, exchange: str, routing_key: str) -> list[str | None]:
+    def _route(self, exchange: str, routing_key: str, is_optional: bool) -> list[str | None]:
         """Return the queues that receive a message."""
         while True:
             self._declare_again(exchange)
-            queues: list[str | None] = self._lookup(exchange, routing_key)
+            queues = self._find_queues(exchange, routing_key, is_optional)
             if not self._find_outdated(exchange):  # the lookup can start a new session
                 return queues
+
+    def _find_queues(self, exchange: str, routing_key: str, is_optional: bool) -> list[str | None]:
+        """Return the bound queues.
+
+        Raises NotAuthorized if no queue is found and a binding can be hidden from the user, unless
+        the message `is_optional`.
+        """
+        kind_name = self.state.exchanges.get(exchange, {}).get("type", "direct")
+        if exchange and kind_name in self.exchange_types:  # nothing is bound to other types
+            table, rights = self._read_table(exchange)
+            kind = self.typeof(exchange)
+            queues = list(kind.lookup(table, exchange, routing_key, None))
+            key = routing_key if kind.type == "direct" else None
+            if rights.find_gap(binding_prefix(exchange, key)):
+                gap = rights.find_gap(binding_prefix(exchange))
+                if not queues and not is_optional:
+                    raise NotAuthorized(f"cannot find the queues of exchange {exchange!r}: {gap}")
+                warn_of_hidden_bindings(exchange, gap)
+            if queues or self.deadletter_queue is None:
+                return queues
+        return list(self._lookup(exchange, routing_key))
 
     def _find_outdated(self, exchange: str) -> list[Route]:
         return self._transport.routes.find_outdated(exchange, self._client, self._transport.session)
@@ -476,26 +497,16 @@ class Channel(virtual.Channel):
 
     @as_operational_errors()
     def get_table(self, exchange: str) -> list[tuple[str, object, str]]:
-        """Return the bindings of an exchange."""
-        table = []
-        for tube in self._find_declared(binding_prefix(exchange)):
-            routing_key, queue = parse_binding(tube)
-            table.append(self.typeof(exchange).prepare_bind(queue, exchange, routing_key, {}))
+        """Return the bindings of an exchange. Log a warning if others can be hidden."""
+        table, rights = self._read_table(exchange)
+        if gap := rights.find_gap(binding_prefix(exchange)):
+            warn_of_hidden_bindings(exchange, gap)
         return table
 
-    def _find_declared(self, prefix: str) -> list[str]:
-        """Return the declared tubes whose names start with `prefix`.
-
-        A removed binding's tube exists until all sessions that declared it have ended.
-        """
-        client, limit = self._bounded(), _FIRST_BINDINGS
-        tubes: list[str] = []
-        after: str | None = prefix
-        while after is not None and after.startswith(prefix):
-            page, after = client._call(tube_calls.tubes(True, after, limit))
-            tubes += [stats.tube for stats in page if stats.tube.startswith(prefix)]
-            limit = min(8 * limit, _MAX_BINDINGS)
-        return tubes
+    def _read_table(self, exchange: str) -> tuple[list[tuple[str, object, str]], ReadRights]:
+        bindings, rights = read_bindings(self._bounded(), exchange)
+        prepare = self.typeof(exchange).prepare_bind
+        return [prepare(queue, exchange, key, {}) for key, queue in bindings], rights
 
     @as_operational_errors()
     def queue_unbind(

@@ -61,6 +61,11 @@ def is_rpc_result(message: dict[str, Any], routing_key: str) -> bool:
     return is_reply and _UUID.fullmatch(routing_key or "") is not None
 
 
+def is_event(message: dict[str, Any]) -> bool:
+    """Return whether a message is a monitoring event of Celery, whose exchange has any name."""
+    return set(message["headers"]) - {"compression"} == {"hostname"}
+
+
 def _select_headers(headers: dict[str, Any]) -> dict[str, str]:
     """Return the program's own headers with a string value, as far as they fit in a job."""
     selected: dict[str, str] = {}

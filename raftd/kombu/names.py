@@ -31,9 +31,10 @@ def from_tube(tube: str) -> str:
     ).decode()
 
 
-def binding_prefix(exchange: str) -> str:
-    """Return the prefix of the tubes that store the bindings of an exchange."""
-    return f"kombu;{to_tube(exchange)};"
+def binding_prefix(exchange: str, routing_key: str | None = None) -> str:
+    """Return the prefix of the tubes that store an exchange's bindings, or those with one key."""
+    prefix = f"kombu;{to_tube(exchange)};"
+    return prefix if routing_key is None else f"{prefix}{to_tube(routing_key)};"
 
 
 def binding_tube(exchange: str, routing_key: str, queue: str) -> str:
@@ -42,10 +43,9 @@ def binding_tube(exchange: str, routing_key: str, queue: str) -> str:
     Celery uses a queue's name for all three parts. If it does not fit three times, the last two
     parts are empty.
     """
-    prefix = binding_prefix(exchange)
-    tube = f"{prefix}{to_tube(routing_key)};{to_tube(queue)}"
+    tube = binding_prefix(exchange, routing_key) + to_tube(queue)
     if len(tube) > _MAX_TUBE_LENGTH and exchange == routing_key == queue:
-        tube = f"{prefix};"
+        tube = binding_prefix(exchange, "")
     if len(tube) > _MAX_TUBE_LENGTH:
         raise Refused(
             f"cannot bind queue {queue[:_MAX_TUBE_LENGTH]!r}: the names of the exchange, the "
