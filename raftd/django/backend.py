@@ -22,6 +22,7 @@ from raftd.client.brokers.follow_ups import mark_broker_puts
 from raftd.client.brokers.support import TASK_TTR_S
 from raftd.client.calls import arguments
 from raftd.client.calls.puts import PRIORITY
+from raftd.client.calls.rights import read_rights
 from raftd.client.tls import parse_tls_files
 from raftd.client.url import parse_addresses, url_or_default
 from raftd.django.api import (
@@ -127,8 +128,10 @@ class RaftdBackend(BaseTaskBackend):
         match = _RESULT_ID.fullmatch(str(result_id))
         record = self._find_record(int(match[1])) if match else None
         if match is None or record is None or record.call.key != match[2]:
-            reason = self._find_ending(int(match[1])) if match and record is None else None
-            reason = reason or "a successful task is kept only for the `retain_s` of its tube"
+            reason = "a successful task is kept only for the `retain_s` of its tube"
+            if match and record is None:
+                ending = self._find_ending(int(match[1]))
+                reason = ending or reason + self.client._call(read_rights()).describe_limit()
             raise TaskResultDoesNotExist(
                 f"result {result_id!r:.80} does not exist; {reason} "
                 "(see `raftd docs django results`)"

@@ -27,6 +27,7 @@ from typing import NamedTuple
 import msgspec
 
 from raftd.client.blocking import Client
+from raftd.client.calls.rights import read_rights
 from raftd.client.errors import NotAuthorized
 from raftd.common.exit_signals import delay_signals
 from raftd.errors import CommandRefused, RaftdError
@@ -35,6 +36,7 @@ from raftd.moving.beanstalkd import Beanstalkd, Fields
 from raftd.moving.checkpoint import (
     BATCH_BYTES,
     CHECKPOINT_TUBE,
+    CHECKPOINT_TUBE_PREFIX,
     Checkpoint,
     find_checkpoints,
     pause_tube,
@@ -196,6 +198,9 @@ class BeanstalkdImport:
 
     def _finish_earlier_imports(self) -> None:
         """Delete the jobs that were stored before the source restarted, and their checkpoints."""
+        rights = self._client._call(read_rights())
+        if gap := rights.find_gap(f"{CHECKPOINT_TUBE_PREFIX}{self._prefix};"):
+            self._tally.warn(f"the jobs of an interrupted import can be duplicated: {gap}")
         for other in find_checkpoints(self._client, self._prefix, self._timeout_s):
             job = other.find()
             if job is None or other.tube == self._checkpoint.tube:

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
 
 from raftd.client.blocking import Client
+from raftd.client.calls.rights import read_rights
 from raftd.client.results import JobInfo, Stats
 from raftd.errors import CommandRefused
 from raftd.moving.checkpoint import CHECKPOINT_TUBE
@@ -26,6 +27,11 @@ def export_lines(
     Raises CommandRefused before the first line if a pattern matches no tube.
     """
     tubes = _select_tubes(client, patterns, tally)
+    if (rights := client._call(read_rights())).find_gap():
+        tally.warn(
+            f"the export omits the tubes that user {rights.user} may not read, also as the "
+            "dead_letter of a policy"
+        )
     declared = {stats.tube for stats in client.tubes(only_declared=True)}
     total = sum(map(_count_jobs, tubes))
     for stats in tubes:

@@ -29,6 +29,7 @@ from django.test import override_settings  # noqa: E402
 from django.utils import timezone  # noqa: E402
 
 from raftd.client import Refused  # noqa: E402
+from raftd.client.calls.rights import ReadRights  # noqa: E402
 from raftd.django import api, run_task  # noqa: E402
 from raftd.django.api import InvalidTask, TaskResultDoesNotExist, signals  # noqa: E402
 from raftd.django.worker import run_task_like_request  # noqa: E402
@@ -209,6 +210,12 @@ def test_results_that_do_not_exist(tasks, work, raftd):
     for id in finished.id, f"{job_id(waiting)}-{key}", f"{other}-{key}", f"{'9' * 30}-{key}", "", 7:
         with pytest.raises(TaskResultDoesNotExist, match="retain_s"):
             tasks.echo.get_result(id)
+
+
+def test_missing_result_can_be_hidden_from_the_user(tasks, monkeypatch):
+    monkeypatch.setattr(ReadRights, "find_gap", lambda rights: "no right")
+    with pytest.raises(TaskResultDoesNotExist, match=r"only the tubes that user .* may read"):
+        tasks.echo.get_result(f"{1 << 40}-{'0' * 32}")
 
 
 def test_worker_calls_only_tasks(tasks, work, raftd):

@@ -17,6 +17,7 @@ from random import Random
 import pytest
 
 from raftd.client import Client
+from raftd.client.calls.rights import ReadRights
 from raftd.lab.secure_cluster import CLIENT_USER, SecureCluster
 from raftd.limits import DEFAULT_JOB_BYTES
 from raftd.moving.beanstalkd import Beanstalkd
@@ -119,6 +120,11 @@ def test_a_dry_run_counts_the_jobs_and_a_reserved_job_stays(raftd, queue, source
         (b"reserved", "ready"),
     ]
     assert (source.count(), [stats.tube for stats in queue.tubes()]) == (0, ["default", "mail"])
+
+
+def test_earlier_checkpoints_can_be_hidden_from_the_user(raftd, source, monkeypatch):
+    monkeypatch.setattr(ReadRights, "find_gap", lambda rights, prefix: f"no right on {prefix}")
+    assert "duplicated: no right on import;beanstalkd;" in raftd(f"import {source.url}").stderr
 
 
 def test_a_paused_tube_keeps_its_pause_and_its_order(raftd, queue, source):

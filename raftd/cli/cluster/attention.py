@@ -40,7 +40,7 @@ def attention(form: JsonFormat | None, cluster: ClusterClient) -> None:
         if found.has_more:
             click.echo(f"Only the worst {len(found.concerns)} are listed.")
         if found.has_leader and not found.concerns and sys.stdout.isatty():
-            click.echo("Nothing needs attention.")
+            click.echo(f"Nothing needs attention{cluster.describe_limit()}.")
     if not found.has_leader:
         print_error("the cluster has no leader, so the list may be outdated")
         raise SystemExit(_STATUSES["critical"])

@@ -26,7 +26,7 @@ def cancel(ids: tuple[int, ...], cluster: ClusterClient) -> None:
         try:
             cluster.client.cancel(id)
         except NotFound as error:
-            print_error(str(error))
+            print_error(f"{error}{cluster.describe_limit()}")
             has_failed = True
     if has_failed:
         raise SystemExit(1)

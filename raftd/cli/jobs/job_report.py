@@ -12,9 +12,8 @@ from raftd.cli.support.cluster_options import ClusterClient
 from raftd.cli.support.job_output import OUTCOME_TEXTS, format_duration, print_attributes
 from raftd.cli.support.output import JsonFormat, print_rows, print_table, printable_text
 from raftd.cli.support.times import format_log_time
-from raftd.client.errors import Refused, TimedOut
+from raftd.client.errors import NotFound, Refused, TimedOut
 from raftd.common.reporting import printable
-from raftd.errors import CommandRefused
 from raftd.wire.client import History, HistoryRequest
 
 if TYPE_CHECKING:
@@ -62,7 +61,7 @@ def fetch_report(cluster: ClusterClient, id: int) -> JobReport:
             ending = f"job {id} {OUTCOME_TEXTS[cluster.client.wait(id, 0).outcome]}"
     history = cluster.request(HistoryRequest(1, id), History)
     if job is None and not ending and not history.events:
-        raise CommandRefused(f"job {id} does not exist, and has no recent events")
+        raise NotFound(f"job {id} does not exist, and has no recent events")
     events = [
         HistoryEvent(
             event.entry,

@@ -8,6 +8,7 @@ from raftd.cli.support.argument_types import ID, is_specified
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import job_fields, print_attributes, print_body
 from raftd.cli.support.output import json_object, print_json
+from raftd.client.errors import NotFound
 from raftd.errors import CommandRefused
 
 
@@ -49,7 +50,7 @@ def peek(
     else:
         job, problem = cluster.client.peek_next(tube, state), f"tube {tube} has no {state} jobs"
     if job is None:
-        raise CommandRefused(problem)
+        raise (NotFound if tube is None else CommandRefused)(problem)
     if as_json:
         print_json(job_fields(job))
         return

@@ -6,6 +6,7 @@ import click
 
 from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.client.errors import NotFound
 from raftd.errors import CommandRefused
 
 
@@ -20,7 +21,7 @@ def replay(id: int, to: str | None, cluster: ClusterClient) -> None:
     """
     job = cluster.client.peek(id)
     if job is None:
-        raise CommandRefused(f"job {id} has ended or does not exist")
+        raise NotFound(f"job {id} has ended or does not exist")
     if job.state == "reserved" or not (job.death or job.state == "buried"):
         raise CommandRefused(f"job {id} is {job.state}: only dead or buried jobs can be replayed")
     if not cluster.client.replay_jobs([job], to or ""):

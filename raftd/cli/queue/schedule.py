@@ -22,8 +22,8 @@ from raftd.cli.support.output import (
     print_table,
 )
 from raftd.cli.support.times import format_time, parse_time
+from raftd.client.errors import NotFound
 from raftd.common.number_options import Number
-from raftd.errors import CommandRefused
 from raftd.wire.schedule_document import ScheduleDocument
 
 if TYPE_CHECKING:
@@ -190,7 +190,7 @@ def remove(name: str, version: int | None, cluster: ClusterClient) -> None:
     """
     try:
         info = _find_schedule(cluster, name)
-    except CommandRefused:
+    except NotFound:
         if not version:
             cluster.client.set_schedule(name, None, 0)
         raise
@@ -200,7 +200,7 @@ def remove(name: str, version: int | None, cluster: ClusterClient) -> None:
 def _find_schedule(cluster: ClusterClient, name: str) -> ScheduleInfo:
     info = cluster.client.schedule(name)
     if info is None:
-        raise CommandRefused(f"schedule {name!r} does not exist")
+        raise NotFound(f"schedule {name!r} does not exist")
     return info
 
 

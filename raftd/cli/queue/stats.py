@@ -18,7 +18,7 @@ from raftd.errors import CommandRefused
 @json_object
 @cluster_options()
 def stats(tube: str | None, as_json: bool, cluster: ClusterClient) -> None:
-    """Show statistics for TUBE, or totals for all tubes.
+    """Show statistics for TUBE, or totals for all tubes that you can read.
 
     Exit with status 1 if the tube does not exist. For node statistics, see `raftd status`.
     """

@@ -13,6 +13,7 @@ from raftd.cli.support.argument_types import version_option
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_duration, format_pause, tube_fields
 from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, progress_bar
+from raftd.client.errors import Conflict
 from raftd.common.number_options import SECONDS, Number
 from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_GROUPS_LISTED
@@ -129,7 +130,7 @@ def show_policies(tube: str | None, cluster: ClusterClient) -> None:
 @tube.command("apply", short_help="Apply policies from a file.")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
 @click.option(
-    "--prune", is_flag=True, help="Remove the policies of tubes that are not in the file."
+    "--prune", is_flag=True, help="Remove the policies of readable tubes that are not in the file."
 )
 @click.option(
     "--dry-run",
@@ -145,6 +146,11 @@ def apply_policies(file: str, prune: bool, dry_run: bool, cluster: ClusterClient
     """
     documents = _read_policies(file)
     current = {policy.tube: policy for policy in cluster.client.policies()}
+    # The list omits hidden tubes. Reading their policies by name raises NotAuthorized.
+    unlisted = sorted(documents.keys() - current.keys()) if cluster.describe_limit() else []
+    for name in unlisted:
+        if dry_run or documents[name] is None:
+            cluster.client.policy(name)
     if prune:
         documents |= dict.fromkeys(current.keys() - documents.keys())
     _check_cycles(documents, {name: policy.policy for name, policy in current.items()})
@@ -157,9 +163,13 @@ def apply_policies(file: str, prune: bool, dry_run: bool, cluster: ClusterClient
             changes[name] = document
             differences.append(_format_difference(name, before, after))
     if changes and not dry_run:
-        cluster.client.set_policies(
-            changes, {name: current[name].version if name in current else 0 for name in changes}
-        )
+        versions = {name: current[name].version if name in current else 0 for name in changes}
+        try:
+            cluster.client.set_policies(changes, versions)
+        except Conflict:
+            for name in unlisted:
+                cluster.client.policy(name)
+            raise
     click.echo("".join(differences), nl=False)
     if dry_run and changes:
         raise SystemExit(2)

@@ -14,6 +14,7 @@ import click
 from raftd.cli.support.argument_types import Callback, Decorator, parse_endpoint
 from raftd.client.admin_connection import AdminConnection, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
+from raftd.client.errors import NotFound, ResultGone
 from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.client.url import (
     DEFAULT_PORT,
@@ -131,6 +132,15 @@ class ClusterClient(ExitStack):
         """Send an administrative request and return its reply. Raises RaftdError."""
         return check_reply(self.connection.send_request(request).reply, reply_type)
 
+    def describe_limit(self) -> str:
+        """Return a clause for a report that nothing was found, if the user has hidden tubes."""
+        from raftd.client.calls.rights import read_rights
+
+        try:
+            return self.client._call(read_rights()).describe_limit()
+        except RaftdError:  # the report itself matters more
+            return ""
+
 
 def check_reply(reply: object, reply_type: type[_T]) -> _T:
     """Return the reply if it has the expected type.
@@ -177,7 +187,12 @@ def cluster_options(timeout_s: float | None = _TIMEOUT_S, *aliases: str) -> Deco
             url: str | None, config: str | None, timeout: float = _TIMEOUT_S, **arguments: Any
         ) -> None:
             with ClusterClient(url, config, timeout) as cluster:
-                command(cluster=cluster, **arguments)
+                try:
+                    command(cluster=cluster, **arguments)
+                except ResultGone:
+                    raise
+                except NotFound as error:  # a node reports hidden jobs and schedules in this way
+                    raise NotFound(f"{error}{cluster.describe_limit()}") from None
 
         return url_option(
             config_option(with_cluster if timeout_s is None else timeout_option(with_cluster))

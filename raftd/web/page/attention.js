@@ -1,7 +1,7 @@
 // What needs attention. The node finds and words the symptoms (`raftd/server/attention`).
 
 import { h } from "./h.js";
-import { link, mark, quiet, tubeAddress } from "./parts.js";
+import { link, mark, noneFound, quiet, tubeAddress } from "./parts.js";
 
 // For each kind of symptom: its label, the section of the tube's page that shows the cause, and the
 // text of the link to it.
@@ -71,7 +71,7 @@ export function concernList({ attention, nodes }) {
   const { concerns = [], more } = attention ?? {};
   const isKnown = attention && nodes.every((node) => node.is_heard !== null);
   const empty = isKnown
-    ? h("p", { class: "all-well" }, "Nothing needs attention.")
+    ? h("p", { class: "all-well" }, noneFound("Nothing needs attention"))
     : quiet("Loading …");
   return h(
     "section",

@@ -15,6 +15,7 @@ import {
   jobLink,
   jobMarks,
   mark,
+  noneFound,
   pager,
   quiet,
   table,
@@ -131,7 +132,7 @@ const RESULT_COLUMNS = [
 function childTable({ kind, page }) {
   const isResults = kind === "results";
   const none = isResults
-    ? "No results. They are kept only if the policy of the child's tube has retain_s."
+    ? `${noneFound("No results")} They are kept only if the child's tube has retain_s.`
     : `No ${kind} children in the tubes that you can read.`;
   return table({
     caption: "Children",

@@ -8,6 +8,10 @@ export const link = (to, text, props = {}) => h("a", { href: to, ...props }, tex
 export const tubeAddress = (name) => `#/tube/${encodeURIComponent(name)}`;
 export const tubeLink = (name) => link(tubeAddress(name), name, { class: "tube-name" });
 export const jobLink = (id) => link(`#/job/${id}`, `#${id}`);
+// A sentence that reports an empty list. A node omits the tubes that the user cannot read.
+export const noneFound = (text) => (
+  state.session?.sees_all ? `${text}.` : `${text} in the tubes that you can read.`
+);
 export const button = (text, onclick, props = {}) => (
   h("button", { type: "button", onclick, ...props }, text)
 );

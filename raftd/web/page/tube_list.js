@@ -8,6 +8,7 @@ import { field, mark, pager, quiet, table, tubeLink } from "./parts.js";
 import { isResultTube } from "./tasks.js";
 
 const TUBES_SHOWN = 50;
+const NO_READABLE_TUBES = "No matching tubes that you can read.";
 const HAVING = [
   ["", "all job tubes"],
   ["ready", "with ready jobs"],
@@ -85,7 +86,7 @@ const OMITTED_IN_OVERVIEW = ["delayed", "buried", "dead", "waiting"];
 export function busiestTable(rows) {
   const columns = COLUMNS.filter(({ sort }) => !OMITTED_IN_OVERVIEW.includes(sort));
   const key = (row) => row.tube.name;
-  const empty = "No tubes yet.";
+  const empty = state.session?.sees_all ? "No tubes yet." : NO_READABLE_TUBES;
   return [table({ caption: "Busiest tubes", columns, rows, key, empty }), quiet(LEGEND)];
 }
 
@@ -111,9 +112,10 @@ export function tubesView(initial = "") {
     render: () => {
       const summary = state.summary;
       const isFiltered = selection.contains || selection.having;
-      const empty = isFiltered
+      const none = isFiltered
         ? "No tube matches the filter."
         : "No tubes yet. Put a job to create one.";
+      const empty = state.session?.sees_all ? none : NO_READABLE_TUBES;
       return [
         h("h1", {}, "Tubes"),
         h(

@@ -15,6 +15,7 @@ from itertools import islice
 from raftd.client import Children, Client, Job, JobInfo, Refused
 from raftd.client.brokers.policy_reader import find_unreadable, read_policy
 from raftd.client.calls import jobs as job_calls
+from raftd.client.calls.rights import read_rights
 from raftd.limits import MAX_GROUPS_LISTED
 from raftd.work.options import log
 
@@ -33,11 +34,13 @@ class DependentJobs:
         self._trusts_others = trusts_others
         #: The job that the last call has found, so that the next call needs no search.
         self._awaited: JobInfo | None = None
+        #: A clause for the log if children can be paused or delayed in a hidden tube.
+        self._limit: str | None = None
 
     def find_expected(self) -> str:
         """Describe a job or group that can still become available, or return ""."""
         if self._awaited is not None and self._is_still_expected(self._awaited):
-            return _describe(self._awaited)
+            return self._describe(self._awaited)
         unreadable = find_unreadable(self._client)
         for tube in [tube for tube in self._tubes if tube not in unreadable]:
             try:
@@ -65,8 +68,15 @@ class DependentJobs:
             for job in self._search(tube, 0):
                 if self._can_proceed(job, 0):
                     self._awaited = job
-                    return _describe(job)
+                    return self._describe(job)
         return ""
+
+    def _describe(self, job: JobInfo) -> str:
+        if job.waits_for != "children":
+            return _describe(job)
+        if self._limit is None:
+            self._limit = self._client._call(read_rights()).describe_limit()
+        return _describe(job) + self._limit
 
     def _can_proceed(self, job: JobInfo, depth: int) -> bool:
         """Return whether workers alone will complete a job."""

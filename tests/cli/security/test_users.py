@@ -15,6 +15,7 @@ from raftd.client import Client, NotAuthorized, Successor
 from raftd.pki.authority import new_client, save, update_revocation_list
 from raftd.pki.pem import read_certificates
 from raftd.testing.local_cluster import LocalCluster
+from raftd.work.reserving.burst import DependentJobs
 from tests import forks
 from tests.client.harness import url
 from tests.processes.secure import SecureCluster
@@ -203,3 +204,55 @@ def test_new_user_does_not_get_the_key_of_a_removed_user(tmp_path):
 def test_token_with_less_than_a_day_left_is_listed_in_hours(cluster):
     run(cluster, "token create root shift --expires 750m")
     assert "token shift, 12 h left" in run(cluster, "user list root").stdout
+
+
+@pytest.fixture(scope="module")
+def hidden(cluster):
+    """The URL of a user who may manage the tubes `hidden*` but not read them, and a job there."""
+    user_url = find_url(run(cluster, "user add hal --role worker --tubes 'hal*' --out hal"))
+    run(cluster, "grant hal put,manage 'hidden*' 'hal*'")
+    with Client(cluster.operator_url) as queue:
+        queue.set_policy("hidden", {"max_attempts": 3})
+        queue.put("hal", "kept")
+        return user_url, queue.put("hidden", "secret")
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["peek ID", "job ID", "wait ID", "replay ID", "schedule show any", "jobs hal --state dead"],
+)
+def test_report_of_an_absence_mentions_hidden_tubes(cluster, hidden, line):
+    user_url, id = hidden
+    text = run(cluster, line.replace("ID", str(id)), user_url).stderr
+    assert "; only the tubes that user hal may read were checked" in text
+    assert "hidden" not in text
+    assert "were checked" not in run(cluster, line.replace("ID", "999999")).stderr
+
+
+@pytest.mark.parametrize(
+    ("policy", "options"),
+    [("null", ""), ("{max_attempts: 5}", ""), ("{max_attempts: 3}", "--dry-run")],
+)
+def test_policy_of_a_hidden_tube_is_not_taken_as_absent(cluster, hidden, policy, options):
+    (cluster.directory / "policies.yaml").write_text(f"hidden: {policy}")
+    result = run(cluster, f"tube apply policies.yaml {options}", hidden[0])
+    assert result.returncode == 1
+    assert "user hal lacks the right read on tube hidden" in result.stderr
+
+
+def test_policy_of_a_hidden_tube_can_be_created(cluster, hidden):
+    (cluster.directory / "policies.yaml").write_text("hidden-new: {max_attempts: 5}")
+    assert run(cluster, "tube apply policies.yaml", hidden[0]).returncode == 0
+
+
+def test_export_says_that_it_omits_hidden_tubes(cluster, hidden):
+    assert "omits the tubes that user hal may not read" in run(cluster, "export", hidden[0]).stderr
+    assert "omits" not in run(cluster, "export").stderr
+
+
+def test_burst_says_that_it_cannot_check_hidden_children(hidden):
+    with Client(hidden[0]) as queue:
+        with queue.parent("hal.parents", "parent") as parent:
+            parent.put("hidden.children", "child", delay=3600)
+        expected = DependentJobs(queue, ["hal.parents"], trusts_others=True).find_expected()
+    assert expected.endswith("only the tubes that user hal may read were checked")
