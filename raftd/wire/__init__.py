@@ -16,7 +16,8 @@ Read the files in this order:
 
 1. `buffer.py`, `line.py` and `line_reply_parser.py`: the line protocol.
 2. `frames.py`, `client/` and `validation.py`: the client protocol and its validation. `legacy.py`
-   supports older clients, and `unknown_fields.py` supports newer nodes.
+   supports older clients, and `unknown_fields.py` supports newer nodes. `fingerprints.py`
+   identifies repeated puts.
 3. `peer.py` and `join.py`: the messages between nodes.
 4. `tube_names.py`, `policy_document.py` and `schedule_document.py`: the formats that users write.
 """

@@ -7,6 +7,7 @@ from hashlib import sha256
 import msgspec
 import pytest
 
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.operations import NewJob
 from raftd.web.metrics import NodeCollector
 from tests.web.calls import JSON
@@ -144,7 +145,8 @@ def test_replaced_job_is_found_by_its_unique_key(listener):
     assert get(listener, "jobs/1/history")["events"][-1]["what"] == "replaced"
 
 
-def test_fingerprint_covers_the_new_fields_and_is_unchanged_without_them(listener):
+def test_old_fingerprint_covers_the_new_fields_and_is_unchanged_without_them(listener, monkeypatch):
+    monkeypatch.setattr("raftd.web.v1.put.FINGERPRINTS_LEVEL", FEATURE_LEVEL + 1)
     parent, headers = put(listener, "p", open_s=60), {**JSON, "Idempotency-Key": "k"}
     listener.request("POST", PUT, JOB, headers)
     released = sha256(msgspec.msgpack.encode(("t", [NewJob(65_536, 0, 60_000, b"x")]))).digest()

@@ -269,7 +269,7 @@ def test_the_example_in_the_protocol_document_is_valid():
 
 def test_unknown_fields_are_ignored_and_unknown_requests_are_named():
     for body in (
-        [20, 7, 6, [], [1, *msgspec.structs.astuple(operations.Put("mail", [])), "newer"], "newer"],
+        [20, 7, 6, [], [1, *msgspec.structs.astuple(operations.Put("mail", [])), "new"], 0, "new"],
         [20, 7, 6, [], [1, "mail", [[5, 0, 60_000, b"j"]]]],
     ):
         got = client.decode_request(msgspec.msgpack.encode(body))

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from hashlib import blake2b
 from time import time
 from typing import Any, Literal, TypedDict
 
@@ -31,12 +30,10 @@ from raftd.client.results import UniquePutResult
 from raftd.client.retry import Duration
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.wire.fingerprints import compute_fingerprint
 
 PRIORITY = 65_536
 TTR_S = 60.0
-_FINGERPRINT_BYTES = 16
-#: Headers that can differ between the retries of a put.
-_TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 
 Until = Literal["deleted", "reserved"]
 
@@ -140,7 +137,8 @@ def put(tube: str, bodies: list[bytes], options: PutOptions) -> Call[list[int]]:
         notices=notices.get(),
     )
     if key:
-        fingerprint = _fingerprint(operation, options.run_at)
+        run_at_s = None if options.run_at is None else options.run_at.timestamp()
+        fingerprint = compute_fingerprint(operation, [run_at_s] * len(bodies))
         operation = msgspec.structs.replace(operation, fingerprint=fingerprint)
     return Call(operation, r.InsertedMany, to_ids, partial(_reject_put, operation))
 
@@ -208,18 +206,3 @@ def _delay_until(run_at: datetime | None, delay: Duration) -> Duration:
     if delay:
         raise Refused("delay and run_at cannot be combined")
     return max(0.0, run_at.timestamp() - time())
-
-
-def _fingerprint(put: operations.Put, run_at: datetime | None) -> bytes:
-    """Return a digest that is the same for each retry of a put."""
-    # Without the newer options, the fingerprint must match the one that older clients compute.
-    options: object = [put.tube, put.copy_to, put.ttl_ms] if put.copy_to or put.ttl_ms else put.tube
-    headers = sorted(pair for pair in put.headers if pair[0] not in _TRACE_HEADERS)
-    if headers or put.time_limit_ms:
-        options = [options, headers, put.time_limit_ms]
-    if put.group or put.parent or put.open_ms:
-        options = [options, put.group, put.parent, put.open_ms > 0]
-    jobs = put.jobs
-    if run_at is not None:  # the delay shrinks between retries
-        jobs = [msgspec.structs.replace(job, delay_ms=run_at.timestamp()) for job in jobs]
-    return blake2b(msgspec.msgpack.encode([options, jobs]), digest_size=_FINGERPRINT_BYTES).digest()

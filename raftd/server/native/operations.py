@@ -17,12 +17,15 @@ from raftd.node.state import NodeState
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import FINGERPRINTS_LEVEL
+from raftd.schema.users import Login
 from raftd.server.auth.read_permissions import (
     PermissionsGetter,
     hide_unreadable_origin,
     keep_hidden_dead_letter,
 )
 from raftd.wire import client as w
+from raftd.wire.fingerprints import compute_fingerprint
 
 DRAINING = w.Failed(
     AdminOutcome.DRAINING, "this node is draining and rejects new jobs; use another node"
@@ -68,6 +71,24 @@ def _find_result_rejection(delete: operations.Delete, node: NodeState) -> w.Fail
     if len(delete.result) <= max_size:
         return None
     return w.Failed(AdminOutcome.INVALID, f"result: must be at most {max_size:,} bytes")
+
+
+def add_fingerprint(
+    request: w.OperationRequest, machine: StateMachine, login: Login | None
+) -> operations.Operation:
+    """Return the request's operation, with a fingerprint if it has an idempotency key.
+
+    Older nodes store the key without one, and the retry of such a put must match that.
+    """
+    put = request.what
+    if type(put) is not operations.Put or not put.key or put.fingerprint:
+        return put
+    now_ms = machine.now_ms
+    used = machine.keys.find(machine.access.scope_key(login, put.key, now_ms), now_ms)
+    if machine.level < FINGERPRINTS_LEVEL or (used is not None and not used.fingerprint):
+        return put
+    run_at_s = None if request.run_at_ms is None else request.run_at_ms / 1000
+    return replace(put, fingerprint=compute_fingerprint(put, [run_at_s] * len(put.jobs)))
 
 
 def prepare(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from hashlib import sha256
 from time import time
@@ -17,12 +17,13 @@ from raftd.jobs.policies.defaults import apply_defaults
 from raftd.limits import MAX_HTTP_BODY_BYTES, MAX_JOBS_PER_PUT, MAX_KEY_LENGTH
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import TRACKING_LEVEL
+from raftd.schema.levels import FINGERPRINTS_LEVEL, TRACKING_LEVEL
 from raftd.schema.users import Right
 from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import BadRequest, RoutedRequest, convert, refuse, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import OPERATION_PROBLEMS, QueueApi
+from raftd.wire.fingerprints import compute_fingerprint
 from raftd.wire.policy_document import Seconds
 from raftd.wire.schedule_document import Base64, JobHeaders, JsonBody, TimeLimit, encode_body
 from raftd.wire.tube_names import TubeName
@@ -39,7 +40,7 @@ _OpenTime = Annotated[
 #: The problems of every route that creates jobs from a request.
 JOB_PROBLEMS = ("bad-job", "no-waiting-parent", "job-too-large", "tube-full", *OPERATION_PROBLEMS)
 _ENCODING = "Content-Encoding"
-_FINGERPRINT_BYTES = 16
+_OLD_FINGERPRINT_BYTES = 16
 _FIRST_JOB_ID = {"id": "$response.body#/ids/0"}
 _PUT_LINKS: dict[str, dict[str, Any]] = {
     **{
@@ -166,14 +167,10 @@ class PutApi(QueueApi):
         """Put one or more jobs atomically, and copy them to any tubes listed in `copy_to`."""
         given = _read_jobs(request)
         put = self._parse_put(request, given)
-        if put.key:
-            put = msgspec.structs.replace(put, fingerprint=_fingerprint(put, given))
+        fingerprints = _list_fingerprints(put, given, self._node.machine.level)
         if isinstance(request.body, bytes):
             put = await self._add_encoding(put, request.call.header(_ENCODING))
-        if self._context.draining:
-            reply = await self._find_repeated(request, put)
-        else:
-            reply = await self._perform(request, put)
+        reply = await self._submit_put(request, put, fingerprints)
         match reply:
             case r.Inserted():
                 return s.Stored([reply.id])
@@ -193,6 +190,21 @@ class PutApi(QueueApi):
             case r.KeyReused():
                 raise Rejected("key-reused")
         raise explain_no_room(reply)
+
+    async def _submit_put(
+        self, request: RoutedRequest, put: operations.Put, fingerprints: Iterable[bytes]
+    ) -> object:
+        """Return the reply to a put. If its key has another fingerprint, try the next one."""
+        reply: object = None
+        for fingerprint in fingerprints:
+            put = msgspec.structs.replace(put, fingerprint=fingerprint) if put.key else put
+            if self._context.draining:
+                reply = await self._find_repeated(request, put)
+            else:
+                reply = await self._perform(request, put)
+            if not isinstance(reply, r.KeyReused):
+                break
+        return reply
 
     async def _add_encoding(self, put: operations.Put, encoding: str | None) -> operations.Put:
         """Return the put with the encoding of its raw body as a header, if it can have another.
@@ -319,13 +331,17 @@ def _add_options(job: NewJob, options: dict[str, Any]) -> NewJob:
 
 def _new_job(machine: StateMachine, tube: str, job: JobFields) -> operations.NewJob:
     """Return the job with the tube's defaults applied. Raises BadRequest."""
-    new = operations.NewJob(
+    new = _to_job_without_policy(job)
+    return apply_defaults(machine, tube, new, job.priority is UNSET, job.ttr_s is UNSET)
+
+
+def _to_job_without_policy(job: JobFields) -> operations.NewJob:
+    return operations.NewJob(
         s.DEFAULT_PRIORITY if job.priority is UNSET else job.priority,
         _delay_ms(job),
         s.DEFAULT_TTR_MS if job.ttr_s is UNSET else s.ms(job.ttr_s),
         _body(job),
     )
-    return apply_defaults(machine, tube, new, job.priority is UNSET, job.ttr_s is UNSET)
 
 
 def _check_list(jobs: list[NewJob]) -> None:
@@ -360,8 +376,28 @@ def _body(job: JobFields) -> bytes:
     return body
 
 
+def _list_fingerprints(put: operations.Put, given: list[NewJob], level: int) -> Iterator[bytes]:
+    """Yield the fingerprint to store, and then the other one that a repeated put can have."""
+    if not put.key:
+        yield b""
+    elif level >= FINGERPRINTS_LEVEL:
+        yield _fingerprint(put, given)
+        yield _old_fingerprint(put, given)
+    else:  # the retry can reach an older node
+        yield _old_fingerprint(put, given)
+        yield _fingerprint(put, given)
+
+
 def _fingerprint(put: operations.Put, given: list[NewJob]) -> bytes:
-    """Return a digest that is the same for each retry of a put."""
+    """Return the fingerprint that the put would have in the client protocol."""
+    return compute_fingerprint(
+        msgspec.structs.replace(put, jobs=list(map(_to_job_without_policy, given))),
+        [None if job.run_at is UNSET else job.run_at.timestamp() for job in given],
+    )
+
+
+def _old_fingerprint(put: operations.Put, given: list[NewJob]) -> bytes:
+    """Return the fingerprint that the HTTP API stores below `FINGERPRINTS_LEVEL`."""
     jobs = list(put.jobs)
     for index, job in enumerate(given):
         if job.run_at is not UNSET:
@@ -374,7 +410,8 @@ def _fingerprint(put: operations.Put, given: list[NewJob]) -> bytes:
     replacing = put.unique if put.unique is not None and put.unique.replaces else None
     if put.group or put.parent or put.open_ms or replacing:
         options += [put.group, put.parent, put.open_ms, replacing]
-    return sha256(msgspec.msgpack.encode((put.tube, jobs, *options))).digest()[:_FINGERPRINT_BYTES]
+    digest = sha256(msgspec.msgpack.encode((put.tube, jobs, *options))).digest()
+    return digest[:_OLD_FINGERPRINT_BYTES]
 
 
 def _delay_ms(job: JobFields) -> int:

@@ -91,11 +91,15 @@ class OperationRequest(BaseRequest, frozen=True, tag=20, gc=False):
 
     The client has received the replies to all requests before `answered`, except the requests in
     `waiting`. Unknown fields come from newer clients and are ignored.
+
+    `run_at_ms` is the Unix time from which the client has computed the delays of a put. It only
+    takes their place in the fingerprint.
     """
 
     answered: int
     waiting: list[int]
     what: Operation
+    run_at_ms: Annotated[int | None, Since(11, is_optional=True)] = None
 
 
 class PingRequest(BaseRequest, frozen=True, tag=21):
