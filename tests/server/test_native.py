@@ -497,10 +497,10 @@ class ClientListenerTests(SynchronousTestCase):
         self.assertTrue(self.listener.is_closed)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_invalid_utf8_closes_only_its_connection(self) -> None:
+    def test_malformed_frame_closes_only_its_connection(self) -> None:
         """After 128 requests in flight, the node reads the frame in its own loop iteration, where
         an exception would stop the node."""
-        bad = frame(b"\x93\x19\x01\xa2\xff\xfe")
+        bad = frame(b"\x93\x19\xa2\xff\xfe\x01")
         for before in (0, 1, 200):
             client = self.client(token=b"%016d" % before)
             data = b"".join(

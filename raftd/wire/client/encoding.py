@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import cache
 from typing import TypeVar
 
@@ -29,6 +30,7 @@ from raftd.wire.client.session import (
     PingRequest,
     SessionHello,
 )
+from raftd.wire.client.text_repair import repair_report
 from raftd.wire.frames import decode_body, frame
 from raftd.wire.legacy import LegacyRequest
 from raftd.wire.unknown_fields import drop_unknown_fields
@@ -175,12 +177,26 @@ def decode_request(body: bytes) -> Request | LegacyRequest | Unknown:
     try:
         return _request_decoder.decode(body)
     except UNDECODABLE as error:
+        if (repaired := repair_report(body)) is not None:
+            with suppress(*UNDECODABLE):
+                return _request_decoder.decode(repaired)
         return _decode_unknown(body, error)
+
+
+class _Head(msgspec.Struct, array_like=True):
+    """The first fields of any request."""
+
+    tag: int
+    id: int
 
 
 def _decode_unknown(body: bytes, error: Exception) -> Unknown:
     """Return an `Unknown` for a request that cannot be decoded. Raises FrameError."""
-    match decode_body(body, list):
+    try:
+        fields = decode_body(body, list)
+    except FrameError:  # invalid text, which the decoder of the head skips
+        fields = list(msgspec.structs.astuple(decode_body(body, _Head)))
+    match fields:
         case [int(OperationRequest.__struct_config__.tag), int(id), _, _, [operation, *_], *_]:
             subject = f"operation {operation!r:.20}"
         case [int(tag), int(id), *_]:
