@@ -1,0 +1,56 @@
+/** Checks of the caller's arguments, for programs without a type checker. */
+
+import { inspect } from "node:util";
+import { MAX_DURATION_MS } from "./core/protocol.js";
+
+const TUBE_NAME = /^(?!-)[A-Za-z0-9\-+/;.$_()]{1,200}$/;
+
+export function invalid(name: string, expected: string, value: unknown): TypeError {
+  const shown = inspect(value, { depth: 0, maxStringLength: 60 });
+  return new TypeError(`${name} must be ${expected}, not ${shown}`);
+}
+
+/** Reject a misspelled option, which would otherwise have no effect. */
+export function checkOptions(options: object, known: readonly string[]): void {
+  if (typeof options !== "object" || !options) throw invalid("options", "an object", options);
+  const unknown = Object.keys(options).find((name) => !known.includes(name));
+  if (unknown) throw new TypeError(`unknown option ${unknown}; expected ${known.join(", ")}`);
+}
+
+export function tubeName(name: string): string {
+  if (typeof name === "string" && TUBE_NAME.test(name)) return name;
+  throw invalid("a tube name", "1 to 200 characters from A-Z a-z 0-9 - + / ; . $ _ ( )", name);
+}
+
+export function text(name: string, value: string): string {
+  if (typeof value === "string") return value;
+  throw invalid(name, "a string", value);
+}
+
+/** Return a key. Unlike other text, it is not repaired, because two keys could become equal. */
+export function key(name: string, value: string): string {
+  if (text(name, value) && !/\p{Surrogate}/u.test(value)) return value;
+  throw invalid(name, "valid Unicode text that is not empty", value);
+}
+
+export function integer(name: string, value: number, min: number, max: number): number {
+  if (Number.isInteger(value) && value >= min && value <= max) return value;
+  throw invalid(name, `an integer from ${min} to ${max}`, value);
+}
+
+export function jobId(id: number): number {
+  return integer("a job ID", id, 0, Number.MAX_SAFE_INTEGER);
+}
+
+/** Return a duration in whole milliseconds. */
+export function duration(name: string, value: number, min = 0): number {
+  if (typeof value === "number" && value >= min && value <= MAX_DURATION_MS) {
+    return Math.ceil(value);
+  }
+  throw invalid(name, `a number of milliseconds, ${min} or greater`, value);
+}
+
+/** Return an optional limit in whole milliseconds, or 0 for none. */
+export function limit(name: string, value: number | undefined): number {
+  return value === undefined ? 0 : duration(name, value, 1);
+}

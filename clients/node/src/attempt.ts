@@ -1,0 +1,197 @@
+/** One run of a handler, from its start until its outcome is committed. */
+
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Change, Put } from "./core/protocol.js";
+import * as protocol from "./core/protocol.js";
+import type { OutcomeCallback, Reservation, Subscription } from "./core/subscription.js";
+import {
+  type AbortReason,
+  JobAborted,
+  LostReservation,
+  OverQuota,
+  RaftdError,
+  Refused,
+  TooLarge,
+  TubeFull,
+} from "./errors.js";
+import { Job, type JobContext } from "./job.js";
+import { asError, describe, toOutcome, toResult } from "./outcomes.js";
+
+/** The time that a handler has to end after its signal, before it loses its slot. */
+const ABORT_TIMEOUT_MS = 5000;
+/** The longest wait for room for a job's successors. The cluster then postpones the job. */
+const ROOM_TIMEOUT_MS = 10_000;
+const FIRST_ROOM_DELAY_MS = 50;
+const MAX_ROOM_DELAY_MS = 1000;
+
+export interface AttemptHost {
+  readonly subscription: Subscription;
+  readonly tubes: readonly string[];
+  handler(job: Job): unknown;
+  completed(job: Job, result: unknown): void;
+  failed(job: Job, error: Error): void;
+  error(error: Error): void;
+}
+
+type Ending = { value: unknown } | { thrown: unknown };
+
+export class Attempt implements JobContext {
+  readonly controller = new AbortController();
+  /** Resolves when the outcome is committed, or cannot be. It never rejects. */
+  readonly done: Promise<void>;
+  readonly #job: Job;
+  readonly #successors: Put[] = [];
+  #startedAt = 0;
+  #aborted: JobAborted | undefined;
+  /** Stops waiting for the handler. Undefined once the handler has ended. */
+  #end: ((ending: Ending) => void) | undefined;
+  #abortTimer: NodeJS.Timeout | undefined;
+
+  constructor(
+    private readonly host: AttemptHost,
+    readonly reservation: Reservation,
+  ) {
+    this.#job = new Job(this);
+    this.done = this.#run();
+  }
+
+  addSuccessor(put: Put): void {
+    if (!this.#end) throw new Error(`the handler of job ${this.#job.id} has already ended`);
+    this.#successors.push(put);
+  }
+
+  abort(reason: AbortReason): void {
+    const aborted = new JobAborted(reason);
+    this.#aborted ??= aborted;
+    if (!this.#end) return;
+    this.controller.abort(aborted);
+    if (reason === "stopped") this.#end({ thrown: aborted });
+    else this.#abortTimer ??= setTimeout(() => this.#abandon(), ABORT_TIMEOUT_MS);
+  }
+
+  #abandon(): void {
+    const problem = `the handler ignores its signal, and was abandoned: ${this.#aborted?.message}`;
+    this.host.error(new RaftdError(`job ${this.#job.id}: ${problem}`));
+    this.#end?.({ thrown: this.#aborted });
+  }
+
+  async #run(): Promise<void> {
+    const { host, reservation } = this;
+    const ending = await this.#callHandler();
+    this.#end = undefined;
+    clearTimeout(this.#abortTimer);
+    // A job with successors keeps its slot until they are accepted, so a full pipeline slows down.
+    if ("thrown" in ending || !this.#successors.length) this.#freeSlot();
+    try {
+      await ("thrown" in ending ? this.#fail(ending.thrown) : this.#complete(ending.value));
+    } catch (error) {
+      if (this.#aborted?.reason === "timeLimit") host.failed(this.#job, this.#aborted);
+      else host.error(asError(error));
+    } finally {
+      this.#freeSlot();
+      host.subscription.forget(reservation);
+    }
+  }
+
+  #callHandler(): Promise<Ending> {
+    return new Promise((end) => {
+      this.#end = end;
+      // The handler starts in a microtask, after the driver has sent the outcomes of earlier jobs.
+      // If it crashes the process, the cluster then blames this job.
+      Promise.resolve()
+        .then(() => {
+          this.#startedAt = performance.now();
+          return this.host.handler(this.#job);
+        })
+        .then(
+          (value) => end({ value }),
+          (thrown) => end({ thrown }),
+        );
+    });
+  }
+
+  #freeSlot(): void {
+    this.host.subscription.free(this.reservation, performance.now() - this.#startedAt);
+  }
+
+  async #fail(thrown: unknown): Promise<void> {
+    if (this.#aborted) {
+      // A release counts no failure. If the job was cancelled, the cluster then removes it.
+      return this.#report(protocol.release([this.reservation]));
+    }
+    const { change, isFailure } = toOutcome(this.reservation, thrown);
+    await this.#report(change);
+    if (isFailure) this.host.failed(this.#job, asError(thrown));
+  }
+
+  async #complete(value: unknown): Promise<void> {
+    try {
+      await this.#deleteWithResult(value);
+    } catch (error) {
+      if (this.#successors.length && error instanceof Refused) return this.#fail(error);
+      throw error;
+    }
+    this.host.completed(this.#job, value);
+  }
+
+  /** The work is done, so a result that cannot be stored must not make the job run again. */
+  async #deleteWithResult(value: unknown): Promise<void> {
+    let result: Buffer | undefined;
+    try {
+      result = toResult(value);
+    } catch (error) {
+      this.#resultDropped(error);
+    }
+    try {
+      await this.#delete(result);
+    } catch (error) {
+      const mayBeTheResult = error instanceof TooLarge || (error as Error).constructor === Refused;
+      if (!result || !mayBeTheResult) throw error;
+      await this.#delete(undefined);
+      this.#resultDropped(error);
+    }
+  }
+
+  #delete(result: Buffer | undefined): Promise<void> {
+    if (this.#successors.length) return this.#deleteAndPut(result);
+    if (result) return this.#report(protocol.remove([this.reservation], result));
+    return this.#commit((done) => this.host.subscription.delete(this.reservation, done));
+  }
+
+  #resultDropped(cause: unknown): void {
+    const message = `job ${this.#job.id}: the result was not stored: ${describe(cause).message}`;
+    this.host.error(new RaftdError(message, { cause }));
+  }
+
+  async #deleteAndPut(result: Buffer | undefined): Promise<void> {
+    const { reservation } = this;
+    // The wait must not make the attempt exceed its time limit.
+    const limitLeftMs = this.#startedAt + (reservation.timeLimitMs || Infinity) - performance.now();
+    const deadline = performance.now() + Math.min(ROOM_TIMEOUT_MS, limitLeftMs / 2);
+    // A worker that waits cannot make room in its own tubes.
+    const feedsItself = this.#successors.some((put) => this.host.tubes.includes(put.tube));
+    for (let delayMs = FIRST_ROOM_DELAY_MS; ; delayMs = Math.min(2 * delayMs, MAX_ROOM_DELAY_MS)) {
+      try {
+        return await this.#report(protocol.removeAndPut(reservation, this.#successors, result));
+      } catch (error) {
+        const mayPass = error instanceof OverQuota || (error instanceof TubeFull && !feedsItself);
+        if (!mayPass || this.#aborted || performance.now() + delayMs > deadline) throw error;
+      }
+      await sleep(delayMs);
+    }
+  }
+
+  #report(outcome: Change): Promise<void> {
+    return this.#commit((done) => this.host.subscription.report(this.reservation, outcome, done));
+  }
+
+  /** Send an outcome, and wait for its commit. Rejects with a RaftdError. */
+  async #commit(send: (done: OutcomeCallback) => void): Promise<void> {
+    const isHeld = this.host.subscription.isHeld(this.reservation);
+    const result = isHeld && (await new Promise<boolean | RaftdError>(send));
+    if (result instanceof RaftdError) throw result;
+    if (!result) {
+      throw new LostReservation(`job ${this.#job.id}: the reservation has ended; it may run again`);
+    }
+  }
+}

@@ -1,0 +1,208 @@
+import { hostname } from "node:os";
+import * as check from "./arguments.js";
+import type { JobInfo, JobResult, Request, TubeStats } from "./core/protocol.js";
+import * as protocol from "./core/protocol.js";
+import { WAIT_SLICE_MS } from "./core/session.js";
+import { Driver } from "./driver.js";
+import { NotFound, RaftdError, TimedOut, Unreachable } from "./errors.js";
+import type { Job, Untyped } from "./job.js";
+import { type Payload, type PutManyOptions, type PutOptions, toPut, toPutMany } from "./puts.js";
+import { ClusterUrl, type SecretOptions } from "./url.js";
+import { type Handler, type StopOptions, Worker, type WorkOptions } from "./worker.js";
+
+const DEFAULT_URL = "raftd://127.0.0.1:11301";
+const DEFAULT_TIMEOUT_MS = 10_000;
+const END_SESSION_TIMEOUT_MS = 2000;
+const MAX_NAME_LENGTH = 200;
+
+/** The part of `console`, pino or winston that the client uses. */
+export interface Logger {
+  warn(message: string): void;
+}
+
+export interface ClientOptions extends SecretOptions {
+  /** The name under which the cluster lists this client. The default is `HOST:PID`. */
+  name?: string | undefined;
+  /** The time after which a call fails. The default is 10 seconds. */
+  timeoutMs?: number | undefined;
+  /** Receives the failures and errors of workers that have no listener. The default is `console`. */
+  logger?: Logger | undefined;
+}
+
+export interface WaitOptions {
+  /** By default, there is no limit. */
+  timeoutMs?: number | undefined;
+  signal?: AbortSignal | undefined;
+}
+
+type TubeOf<Tubes> = keyof Tubes & string;
+/** A job from one of several tubes. Testing `job.tube` narrows the type of `job.json`. */
+type JobFrom<Tubes, Tube extends keyof Tubes> = Tube extends unknown
+  ? Job<Tubes[Tube], Tubes, Tube>
+  : never;
+
+/**
+ * A client for one cluster. Create one for the whole process.
+ *
+ * It connects when it is first used, and moves to another node if its node fails. While it has
+ * neither a pending call nor a worker, it does not keep the process alive.
+ *
+ * `Tubes` maps the name of each tube to the type of its JSON payload.
+ */
+export class Client<Tubes extends object = Record<string, Untyped>> {
+  readonly #driver: Driver;
+  readonly #timeoutMs: number;
+  readonly #logger: Logger;
+  readonly #workers = new Set<Pick<Worker, "stop">>();
+  /** The pending calls. Only the waits have a function that ends them when the client closes. */
+  readonly #calls = new Map<Promise<unknown>, (() => void) | undefined>();
+  /** Whether `close` was called. Until `#closed` is set, handlers can still make calls. */
+  #isClosing = false;
+  #closed: Promise<void> | undefined;
+
+  /** `url` defaults to `$RAFTD_URL`, or to a node on this machine. Throws if it is unusable. */
+  constructor(url?: string, options: ClientOptions = {}) {
+    check.checkOptions(options, [
+      "name",
+      "timeoutMs",
+      "logger",
+      "token",
+      "user",
+      "password",
+      "tls",
+    ]);
+    const { name = `${hostname()}:${process.pid}`, timeoutMs = DEFAULT_TIMEOUT_MS } = options;
+    const address = check.text("url", url ?? (process.env.RAFTD_URL || DEFAULT_URL));
+    const shortName = check.text("name", name).slice(0, MAX_NAME_LENGTH);
+    this.#driver = new Driver(new ClusterUrl(address, options), shortName);
+    this.#timeoutMs = check.duration("timeoutMs", timeoutMs, 1);
+    this.#logger = options.logger ?? console;
+  }
+
+  /** Put a job, and return its ID once a majority of the nodes have stored it. */
+  async put<Tube extends TubeOf<Tubes>>(
+    tube: Tube,
+    options: Payload<Tubes[Tube]> & PutOptions,
+  ): Promise<number> {
+    const put = toPut(tube, options as Payload & PutOptions);
+    const [id] = await this.#call(protocol.put(put), options.signal);
+    return id as number;
+  }
+
+  /** Put up to 1,000 jobs with a total of up to 1 MiB atomically, and return their IDs. */
+  async putMany<Tube extends TubeOf<Tubes>>(
+    tube: Tube,
+    payloads: Iterable<Payload<Tubes[Tube]>>,
+    options: PutManyOptions = {},
+  ): Promise<number[]> {
+    const put = toPutMany(tube, payloads as Iterable<Payload>, options);
+    return put.jobs.length ? await this.#call(protocol.put(put), options.signal) : [];
+  }
+
+  /** Wait until a job has ended. Rejects with `TimedOut`, or `NotFound` if the job is unknown. */
+  async wait(id: number, options: WaitOptions = {}): Promise<JobResult> {
+    check.jobId(id);
+    check.checkOptions(options, ["timeoutMs", "signal"]);
+    const { timeoutMs = Infinity, signal } = options;
+    if (timeoutMs !== Infinity) check.duration("timeoutMs", timeoutMs);
+    const deadline = performance.now() + timeoutMs;
+    do {
+      const leftMs = Math.max(0, Math.ceil(deadline - performance.now()));
+      const request = protocol.wait(id, Math.min(leftMs, WAIT_SLICE_MS));
+      const result = await this.#call(request, signal, leftMs + this.#timeoutMs);
+      if (result === "unknown") throw new NotFound(`job ${id} does not exist, or ended long ago`);
+      if (result !== "pending") return result;
+    } while (performance.now() < deadline);
+    throw new TimedOut(`timed out waiting for job ${id} to end`);
+  }
+
+  /** Return the state of a job, or undefined if it does not exist or has ended. */
+  async peek(id: number): Promise<JobInfo | undefined> {
+    return await this.#call(protocol.peek(check.jobId(id)));
+  }
+
+  /** Remove a job, or abort it if it is running. Return false if it does not exist. */
+  async cancel(id: number): Promise<boolean> {
+    return await this.#call(protocol.cancel(check.jobId(id)));
+  }
+
+  /** Return the counts of a tube, or undefined if it has no jobs, workers or policy. */
+  async stats(tube: TubeOf<Tubes>): Promise<TubeStats | undefined> {
+    return await this.#call(protocol.stats(check.tubeName(tube)));
+  }
+
+  /** Start a worker that calls `handler` for each job. Several tubes take turns. */
+  work<Tube extends TubeOf<Tubes>, Result>(
+    tubes: Tube | readonly Tube[],
+    handler: Handler<JobFrom<Tubes, Tube>, Result>,
+    options: WorkOptions = {},
+  ): Worker<JobFrom<Tubes, Tube>, Result> {
+    if (this.#isClosing) throw closedError();
+    const names = [tubes].flat() as string[];
+    const worker = new Worker(this.#driver, this.#logger, names, handler, options);
+    this.#workers.add(worker);
+    void worker.done.then(() => this.#workers.delete(worker));
+    return worker;
+  }
+
+  /** Stop the workers, wait for all pending calls except `wait`, and disconnect. */
+  async close(options: StopOptions = {}): Promise<void> {
+    this.#isClosing = true;
+    await Promise.all([...this.#workers].map((worker) => worker.stop(options)));
+    this.#closed ??= this.#disconnect();
+    await this.#closed;
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  async #disconnect(): Promise<void> {
+    for (const interrupt of this.#calls.values()) interrupt?.();
+    await Promise.allSettled(this.#calls.keys());
+    const { session } = this.#driver;
+    if (session.isAttached) {
+      // If this fails, the session expires a few seconds later.
+      const release = this.#driver.hold();
+      await new Promise((done) =>
+        session.submit(protocol.endSession, done, END_SESSION_TIMEOUT_MS),
+      );
+      release();
+    }
+    this.#driver.close();
+  }
+
+  async #call<T>(
+    request: Request<T>,
+    signal?: AbortSignal,
+    timeoutMs = this.#timeoutMs,
+  ): Promise<T> {
+    if (this.#closed) throw closedError();
+    signal?.throwIfAborted();
+    let cancel = () => {};
+    let interrupt = () => {};
+    const reply = new Promise<T | RaftdError>((resolve) => {
+      cancel = this.#driver.session.submit(request, resolve, timeoutMs);
+      interrupt = () => {
+        cancel();
+        resolve(closedError());
+      };
+    });
+    const release = this.#driver.hold();
+    this.#calls.set(reply, request.kind === "wait" ? interrupt : undefined);
+    signal?.addEventListener("abort", interrupt);
+
+    const result = await reply;
+    signal?.removeEventListener("abort", interrupt);
+    this.#calls.delete(reply);
+    release();
+    if (!(result instanceof RaftdError)) return result;
+    signal?.throwIfAborted();
+    Error.captureStackTrace(result); // show the caller instead of the socket's event handler
+    throw result;
+  }
+}
+
+function closedError(): RaftdError {
+  return new Unreachable("the client is closed");
+}

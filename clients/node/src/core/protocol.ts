@@ -1,0 +1,384 @@
+/**
+ * The messages of the client protocol (docs/reference/protocol.md).
+ *
+ * A message is an array of fields that usually starts with a tag. Only this file knows their order.
+ */
+
+import * as errors from "../errors.js";
+import { Content } from "./content.js";
+import { decode, encode, type Value } from "./msgpack.js";
+
+/** The feature level of this client, and the lowest that it accepts from a node. */
+export const LEVEL = 11;
+export const MAX_CREDIT = 1000;
+export const MAX_JOBS_PER_PUT = 1000;
+export const MAX_JOBS_PER_OPERATION = 400;
+export const MAX_DURATION_MS = 0xffff_ffff * 1000;
+
+const MAGIC = Buffer.from("raftd-client\x01");
+const EMPTY = Buffer.alloc(0);
+
+// biome-ignore lint/suspicious/noExplicitAny: the position of a field determines its type
+export type Fields = any[];
+
+/** A request, and the parser for its reply if that is not a rejection. */
+export interface Request<T = unknown> {
+  /** An operation changes the queue. A wait is a read that the node holds for a while. */
+  readonly kind: "operation" | "read" | "wait";
+  readonly fields: readonly Value[];
+  /** The arguments, if the operation is a put. */
+  readonly put?: Put;
+  parse(reply: Fields, id: number): T;
+}
+
+/** Encode a request. An operation also confirms the replies to all IDs below `answered`. */
+export function encodeRequest({ kind, fields, put }: Request, id: number, answered = 0): Buffer {
+  if (kind === "operation") return encode([20, id, answered, [], fields, put?.runAtMs ?? null]);
+  return encode([...fields.slice(0, 1), id, ...fields.slice(1)]);
+}
+
+/** Decode a reply. Throws if it is malformed. */
+export function decodeReply(body: Buffer): { id: number; reply: Fields } {
+  const [id, _index, reply] = decode(body) as Fields;
+  if (!Array.isArray(reply)) throw new RangeError("malformed reply");
+  return { id, reply };
+}
+
+/** The rejection of a request that exceeds a limit of the session. */
+export class TooMany extends errors.Refused {}
+
+/** Return the error for a reply that is a rejection. */
+export function toError([tag, ...fields]: Fields): errors.RaftdError | undefined {
+  switch (tag) {
+    case 10:
+      return new errors.NotFound("the tube or subscription does not exist");
+    case 15:
+      return new errors.TooLarge("a job is too large for max_job_size, its tube or the memory");
+    case 16:
+      return new errors.TubeFull("the cluster is low on memory or disk space");
+    case 19:
+      return new errors.KeyReused("the idempotency key was already used for different jobs");
+    case 22:
+      return new errors.Unreachable("another connection has taken over the session");
+    case 27:
+      return new TooMany("the client has too many workers, tubes or pending requests");
+    case 31:
+      return new errors.TubeFull("the tube is full (policy limit reached); no job was put");
+    case 38:
+      return new errors.NotAuthorized("not authorized; see `raftd user whoami`");
+    case 39:
+      return new errors.OverQuota("user quota exceeded; nothing was changed");
+    case 41:
+      return new (FAILURES[fields[0]] ?? errors.Refused)(fields[1]);
+    case 76:
+      return new (fields[0] === "disk" ? errors.DiskFull : errors.MemoryFull)(fields[2]);
+    default:
+      return undefined;
+  }
+}
+
+const FAILURES: Record<number, typeof errors.RaftdError> = {
+  1: errors.OutcomeUnknown,
+  4: errors.Draining,
+  23: errors.NotAuthorized,
+};
+
+// -- the connection -------------------------------------------------------------------------------
+
+export interface Address {
+  readonly host: string;
+  readonly port: number;
+}
+
+/** A token, or a user and a password. If all are empty, the certificate identifies the user. */
+export interface Credentials {
+  readonly token: string;
+  readonly user: string;
+  readonly password: string;
+}
+
+export interface NodeHello {
+  readonly maxRequestBytes: number;
+  readonly session: number;
+  /** The number of connections that the session has had, including this one. */
+  readonly epoch: number;
+  /** The ID of the last operation that the session has applied. */
+  readonly lastId: number;
+  readonly level: number;
+}
+
+export function encodeHello(session: Uint8Array, name: string, login: Credentials): Buffer {
+  // A blocked event loop sends no pings. Without a silence limit, it keeps its jobs for their time
+  // to run, and a crash is still noticed when the socket closes.
+  const silenceMs = MAX_DURATION_MS;
+  const fields = ["", session, name, login.token, login.user, login.password, LEVEL, silenceMs];
+  return Buffer.concat([MAGIC, encode(fields)]);
+}
+
+/** Decode the first frame from a node. Throws the node's refusal, or if it is malformed. */
+export function decodeHello(body: Buffer): NodeHello {
+  if (!body.subarray(0, MAGIC.length).equals(MAGIC)) {
+    throw toError(decodeReply(body).reply) ?? new RangeError("malformed hello");
+  }
+  const fields = decode(body.subarray(MAGIC.length)) as Fields;
+  const [, , maxJobBytes, session, epoch, lastId, , , level = 0] = fields;
+  return { maxRequestBytes: 2 * Math.max(maxJobBytes, 1 << 20), session, epoch, lastId, level };
+}
+
+function read<T>(fields: Value[], parse: Request<T>["parse"]): Request<T> {
+  return { kind: "read", fields, parse };
+}
+
+function operation<T>(fields: Value[], parse: Request<T>["parse"]): Request<T> {
+  return { kind: "operation", fields, parse };
+}
+
+function ignore(): void {}
+
+export const ping = read([21], ignore);
+export const endSession = operation([16], ignore);
+
+export const members = read([9], ([, , , , [clusterId, , , , nodes]]) => ({
+  clusterId: clusterId as Buffer,
+  addresses: [...nodes.values()].map(([host, _peerPort, port]): Address => ({ host, port })),
+}));
+
+// -- putting jobs ---------------------------------------------------------------------------------
+
+export type NewJob = readonly [priority: number, delayMs: number, ttrMs: number, body: Buffer];
+export type Unique = readonly [
+  key: string,
+  untilReserved: boolean,
+  forMs: number,
+  replaces: boolean,
+  maxDelayMs: number,
+];
+
+export interface Put {
+  readonly tube: string;
+  readonly jobs: readonly NewJob[];
+  readonly idempotencyKey: string;
+  readonly unique: Unique | null;
+  readonly takesDefaultPriority: boolean;
+  readonly takesDefaultTtr: boolean;
+  readonly ttlMs: number;
+  readonly copyTo: readonly string[];
+  readonly onlyExisting: boolean;
+  readonly headers: readonly (readonly [string, string])[];
+  readonly timeLimitMs: number;
+  readonly group: string;
+  /** The time from which the delay was computed. It stays the same if the put is repeated. */
+  readonly runAtMs: number | null;
+}
+
+/** Put jobs atomically. The result is their IDs. */
+export function put(put: Put): Request<number[]> {
+  const fields = [
+    ...[1, put.tube, put.jobs, put.idempotencyKey, EMPTY, put.unique],
+    ...[put.takesDefaultPriority, put.takesDefaultTtr, put.ttlMs, put.copyTo, put.onlyExisting],
+    ...[put.headers, put.timeLimitMs, put.group],
+  ];
+  const parse = ([, first, length]: Fields) => Array.from({ length }, (_, index) => first + index);
+  return { kind: "operation", fields, put, parse };
+}
+
+/** Cancel a job. The result is whether it exists. */
+export function cancel(id: number): Request<boolean> {
+  return operation([24, [id]], ([, missed]) => missed.length === 0);
+}
+
+// -- receiving jobs -------------------------------------------------------------------------------
+
+/** A job that the cluster has reserved for this client. */
+export interface Delivery {
+  readonly id: number;
+  /** The number of this reservation, which is unique among all jobs. */
+  readonly token: number;
+  readonly tube: string;
+  readonly body: Buffer;
+  readonly priority: number;
+  readonly ttrMs: number;
+  readonly failures: number;
+  readonly headers: readonly (readonly [string, string])[];
+  readonly timeLimitMs: number;
+  readonly isCancelled: boolean;
+  readonly group: string;
+  readonly ttlLeftMs: number;
+}
+
+function toDelivery(fields: Fields): Delivery {
+  const [id, token, tube, body, priority, ttrMs, failures, _reserves, ...more] = fields;
+  const [headers, timeLimitMs, isCancelled, group, _parent, _children, ttlLeftMs] = more;
+  const job = { id, token, tube, body, priority, ttrMs, failures, headers, timeLimitMs, group };
+  return { ...job, isCancelled, ttlLeftMs: ttlLeftMs ?? Infinity };
+}
+
+/** A message that answers no pending request. */
+export type Push =
+  | { type: "job"; subscription: number; number: number; delivery: Delivery }
+  | { type: "end"; subscription: number; error: errors.RaftdError }
+  | { type: "stop"; token: number; reason: "cancelled" | "timeLimit" };
+
+export function toPush(subscription: number, reply: Fields): Push | undefined {
+  if (reply[0] === 25) {
+    return { type: "job", subscription, number: reply[1], delivery: toDelivery(reply[2]) };
+  }
+  if (reply[0] === 60) {
+    const reason = reply[3] === "cancelled" ? "cancelled" : "timeLimit";
+    return { type: "stop", token: reply[2], reason };
+  }
+  const error = toError(reply);
+  return error && { type: "end", subscription, error };
+}
+
+/** Ask for jobs, which use one credit each. The result is the ID of the subscription. */
+export function subscribe(tubes: readonly string[], credit: number, concurrency: number) {
+  const [reportsStart, takesTurns] = [true, tubes.length > 1];
+  return operation([3, tubes, credit, concurrency, reportsStart, takesTurns], (_, id) => id);
+}
+
+/** Confirm the deliveries up to number `received`, and add credit. */
+export function flow(subscription: number, received: number, credit: number) {
+  return operation([4, subscription, received, credit], ignore);
+}
+
+/** End a subscription. The result is the unconfirmed deliveries, which stay reserved. */
+export function unsubscribe(subscription: number): Request<Delivery[]> {
+  return operation([5, subscription], ([, jobs]) => jobs.map(toDelivery));
+}
+
+// -- changing reserved jobs -----------------------------------------------------------------------
+
+/** An operation on reserved jobs. The result is the IDs of the jobs that are no longer reserved. */
+export type Change = Request<number[]>;
+
+/** The error and the stack that are stored with a job. */
+export interface Failure {
+  readonly message: string;
+  readonly stack: string;
+}
+
+function change(tag: number, jobs: readonly Delivery[], ...fields: Value[]): Change {
+  return operation([tag, jobs.map((job) => [job.id, job.token]), ...fields], ([, ids]) => ids);
+}
+
+export const touch = (jobs: readonly Delivery[]) => change(10, jobs);
+export const release = (jobs: readonly Delivery[]) => change(7, jobs);
+export const startTimeLimit = (jobs: readonly Delivery[]) => change(25, jobs);
+export const remove = (jobs: readonly Delivery[], result: Buffer = EMPTY) =>
+  change(6, jobs, result);
+export const snooze = (job: Delivery, delayMs: number) => change(7, [job], delayMs, null, true);
+
+export function reportProgress(job: Delivery, fraction: number, text: string): Change {
+  return change(26, [job], fraction, text);
+}
+
+/** Record a failed attempt. Without `delayMs`, the tube's backoff or the default one applies. */
+export function fail(job: Delivery, { message, stack }: Failure, delayMs?: number): Change {
+  const [unlessBackoff, defaultBackoff] = [!delayMs, delayMs === undefined];
+  return change(8, [job], delayMs ?? 0, message, unlessBackoff, defaultBackoff, stack);
+}
+
+export function bury(job: Delivery, { message, stack }: Failure): Change {
+  return change(9, [job], null, message, stack);
+}
+
+export function deadLetter(job: Delivery, { message, stack }: Failure): Change {
+  return change(23, [job], message, stack);
+}
+
+/** Delete a job and put its successors, or do neither. */
+export function removeAndPut(job: Delivery, puts: readonly Put[], result: Buffer = EMPTY): Change {
+  const fields = [28, [job.id, job.token], puts.map((one) => put(one).fields), result];
+  return operation(fields, ([tag, ids]) => (tag === 26 ? ids : []));
+}
+
+// -- reading --------------------------------------------------------------------------------------
+
+/** A job that has not ended. */
+export interface JobInfo extends Content {
+  id: number;
+  tube: string;
+  state: "ready" | "delayed" | "reserved" | "buried";
+  priority: number;
+  ageMs: number;
+  /** The rest of the delay, or of the time to run. */
+  leftMs: number;
+  /** The number of failed attempts. `error` and `stack` belong to the last one. */
+  failures: number;
+  error: string;
+  stack: string;
+  headers: Record<string, string>;
+  group: string;
+  /** The name of the client that has reserved the job, or "". */
+  worker: string;
+  progress: { fraction: number; text: string } | undefined;
+}
+
+export function peek(id: number): Request<JobInfo | undefined> {
+  return read([22, id], ([, job]) => {
+    if (!job) return undefined;
+    const { 1: tube, 2: state, 3: priority, 4: ageMs, 7: leftMs, 14: failures, 15: error } = job;
+    const { 16: body, 23: headers, 25: worker, 28: fraction, 29: text, 30: stack, 33: group } = job;
+    return Object.assign(new Content(body), {
+      ...{ id, tube, state, priority, ageMs, leftMs, failures, error, stack, group, worker },
+      headers: Object.fromEntries(headers),
+      progress: fraction === null ? undefined : { fraction, text },
+    });
+  });
+}
+
+/** The end of a job. The body is its result, and is empty unless the tube retains results. */
+export interface JobResult extends Content {
+  id: number;
+  tube: string;
+  outcome: "done" | "dead" | "cancelled" | "expired" | "removed";
+  failures: number;
+  /** The last error of a dead job, or the reason why a result is gone. */
+  error: string;
+}
+
+export function wait(id: number, timeoutMs: number): Request<JobResult | "pending" | "unknown"> {
+  const parse = ([, outcome, tube, failures, result, error]: Fields) =>
+    outcome === "pending" || outcome === "unknown"
+      ? outcome
+      : Object.assign(new Content(result ?? EMPTY), { id, tube, outcome, failures, error });
+  return { kind: "wait", fields: [36, id, timeoutMs], parse };
+}
+
+/** The number of jobs in each state. A `blocked` job waits for its group. */
+export interface TubeStats {
+  ready: number;
+  reserved: number;
+  delayed: number;
+  buried: number;
+  blocked: number;
+  /** The number of workers that are waiting for a job. */
+  waiting: number;
+  isPaused: boolean;
+}
+
+export function stats(tube: string): Request<TubeStats | undefined> {
+  return read([25, tube], ([, [found]]) => {
+    if (!found) return undefined;
+    const { 1: ready, 2: reserved, 3: delayed, 4: buried, 6: waiting, 14: blocked } = found;
+    return { ready, reserved, delayed, buried, blocked, waiting, isPaused: found[10] > 0 };
+  });
+}
+
+/** The parts of a tube's policy that limit reservations. 0 means no limit. */
+export interface Limits {
+  maxAttempts: number;
+  rate: number;
+  concurrency: number;
+  groupConcurrency: number;
+  isOrdered: boolean;
+}
+
+export function limits(tube: string): Request<Limits | undefined> {
+  return read([27, tube], ([, [found]]) => {
+    if (!found) return undefined;
+    const { 0: maxAttempts, 10: rate, 12: concurrency, 18: groupConcurrency } = found[2];
+    return { maxAttempts, rate, concurrency, groupConcurrency, isOrdered: found[2][19] };
+  });
+}

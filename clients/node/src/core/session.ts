@@ -1,0 +1,355 @@
+/**
+ * A session: requests that outlive connections, and take effect at most once.
+ *
+ * Each operation has an increasing ID, and the cluster stores its reply until the client confirms
+ * it. On a new connection, the node's hello names the last applied ID. The session repeats the
+ * operations up to that ID to fetch their replies. The later ones can no longer be applied, so they
+ * return to the queue. The outcome of an operation is unknown only if the session has expired.
+ */
+
+import {
+  Draining,
+  NotAuthorized,
+  OutcomeUnknown,
+  type RaftdError,
+  TooLarge,
+  Unreachable,
+} from "../errors.js";
+import { measureRun } from "./batching.js";
+import type { Clock } from "./clock.js";
+import { Link } from "./link.js";
+import type { Address, Fields, NodeHello, Push, Put, Request } from "./protocol.js";
+import * as protocol from "./protocol.js";
+
+/** The longest time for which a node holds a wait. */
+export const WAIT_SLICE_MS = 3000;
+/** Time without any reply to a pending request after which the node counts as cut off from the quorum. */
+const CUT_OFF_MS = WAIT_SLICE_MS + 3000;
+
+export type Callback<T> = (result: T | RaftdError) => void;
+
+/** A part of the client that has its own state in the session. */
+export interface SessionListener {
+  /** The session has a new connection. Unless `isResumed`, the previous session has ended. */
+  attached(isResumed: boolean): void;
+  pushed(push: Push): void;
+  /** The cluster cannot be used at present. This is reported once for each outage. */
+  interrupted(error: RaftdError): void;
+  tick(): void;
+  /** Submit the requests that have accumulated. The session is about to send. */
+  flush(): void;
+}
+
+interface Call {
+  readonly request: Request;
+  readonly order: number;
+  readonly deadline: number;
+  /** Undefined once the call has been settled or cancelled. */
+  done: Callback<unknown> | undefined;
+  /** Whether the put was rejected as part of a merged put. */
+  mustGoAlone?: boolean;
+  /** Whether the put may have been applied in a session that has ended. */
+  mayBeApplied?: boolean;
+}
+
+/** A request without a reply. It has several calls if it is a merged put. */
+interface Sent {
+  readonly request: Request;
+  readonly calls: readonly Call[];
+  isRepeat?: boolean;
+}
+
+/** The requests of one kind, which are sent in order, with at most `limit` in flight. */
+class Lane {
+  queue: Call[] = [];
+  readonly sent = new Map<number, Sent>();
+
+  constructor(readonly limit: number) {}
+
+  requeue(calls: readonly Call[]): void {
+    this.queue = [...calls, ...this.queue].sort((a, b) => a.order - b.order);
+  }
+}
+
+export class Session {
+  readonly link: Link;
+  readonly listeners = new Set<SessionListener>();
+
+  // A node stops reading at 128 pending operations and reads, and rejects more than 1,024 waits.
+  readonly #lanes = { operation: new Lane(96), read: new Lane(24), wait: new Lane(1000) };
+  #hello: NodeHello | undefined;
+  #lastId = 0;
+  #lastOrder = 0;
+  /** The ID of the merged put that is in flight. */
+  #mergedId = 0;
+  /** The puts that the current node has rejected because it is draining. */
+  #drained: { error: Draining; calls: Call[] } | undefined;
+  /** The number of draining nodes that were tried since the last successful put. */
+  #drainingNodes = 0;
+  #repliedAt = 0;
+  #isOutageReported = false;
+
+  /** `wake` asks the driver to call `output` soon. */
+  constructor(
+    addresses: readonly Address[],
+    readonly clock: Clock,
+    random: () => number,
+    readonly wake: () => void,
+  ) {
+    this.link = new Link(addresses, clock, random, {
+      attached: (hello) => this.#attached(hello),
+      replied: (id, reply) => this.#replied(id, reply),
+      loginRefused: (error) => this.#loginRefused(error),
+    });
+  }
+
+  get isAttached(): boolean {
+    return this.link.state === "attached";
+  }
+
+  get operationsInFlight(): number {
+    return this.#lanes.operation.sent.size;
+  }
+
+  /** Queue a request. `done` is called once, unless the returned function cancels the call. */
+  submit<T>(request: Request<T>, done: Callback<T>, timeoutMs = Infinity): () => void {
+    const call: Call = {
+      request,
+      order: ++this.#lastOrder,
+      deadline: this.clock.awake + timeoutMs,
+      done: done as Callback<unknown>,
+    };
+    this.#lanes[request.kind].queue.push(call);
+    this.wake();
+    return () => {
+      call.done = undefined;
+    };
+  }
+
+  // -- sending ------------------------------------------------------------------------------------
+
+  /** Return the bytes to send. */
+  output(): Buffer {
+    for (const listener of this.listeners) listener.flush();
+    this.#leaveDrainingNode();
+    if (this.isAttached) {
+      this.link.keepAlive();
+      for (const lane of Object.values(this.#lanes)) this.#send(lane);
+    }
+    return this.link.takeOutput();
+  }
+
+  #send(lane: Lane): void {
+    const { queue, sent } = lane;
+    const endOfPuts = lane === this.#lanes.operation ? queue.findLastIndex(isPut) + 1 : 0;
+    const putAt = (index: number) => {
+      const call = queue[index];
+      return call?.done && !call.mustGoAlone ? call.request.put : undefined;
+    };
+    let next = 0;
+    for (let call = queue[0]; call && sent.size < lane.limit; call = queue[next]) {
+      if (call.done && isPut(call) && this.#mustHoldPuts) break;
+      const calls = queue.slice(next, next + measureRun(putAt, next, endOfPuts));
+      next += calls.length;
+      if (!call.done) continue;
+      const id = ++this.#lastId;
+      if (calls.length > 1) this.#mergedId = id;
+      this.#write(lane, id, { request: calls.length > 1 ? merge(calls) : call.request, calls });
+    }
+    queue.splice(0, next);
+  }
+
+  get #mustHoldPuts(): boolean {
+    const awaitsMergedPut = this.#lanes.operation.sent.has(this.#mergedId);
+    return awaitsMergedPut || this.#drained !== undefined || this.link.isInDoubt;
+  }
+
+  #write(lane: Lane, id: number, sent: Sent): void {
+    const [oldestId = id] = lane.sent.keys();
+    const body = protocol.encodeRequest(sent.request, id, oldestId);
+    // A node would close the connection instead of replying.
+    if (!sent.isRepeat && body.length > (this.#hello?.maxRequestBytes ?? 0)) {
+      const error = new TooLarge(`a request of ${body.length} bytes exceeds the cluster's limit`);
+      for (const call of sent.calls) reject(call, error);
+      return;
+    }
+    lane.sent.set(id, sent);
+    this.link.write(body);
+  }
+
+  // -- receiving ----------------------------------------------------------------------------------
+
+  #replied(id: number, reply: Fields): void {
+    const lane = Object.values(this.#lanes).find(({ sent }) => sent.has(id));
+    const sent = lane?.sent.get(id);
+    if (!lane || !sent) {
+      this.#pushed(protocol.toPush(id, reply));
+      return;
+    }
+    const error = protocol.toError(reply);
+    const result = error ?? sent.request.parse(reply, id);
+    lane.sent.delete(id);
+    this.#repliedAt = this.clock.awake;
+    if (error) {
+      this.#rejected(lane, sent, error);
+    } else if (sent.request.put) {
+      this.#drainingNodes = 0;
+      distributeIds(sent.calls, result as number[]);
+    } else {
+      for (const call of sent.calls) settle(call, result);
+    }
+  }
+
+  #rejected(lane: Lane, { calls, isRepeat }: Sent, error: RaftdError): void {
+    if (error instanceof Draining) {
+      this.#drained ??= { error, calls: [] };
+      this.#drained.calls.push(...calls);
+      lane.requeue(calls);
+    } else if (isRepeat && error instanceof protocol.TooMany) {
+      lane.requeue(calls); // the previous node had rejected it, so the cluster has no reply
+    } else if (calls.length > 1 && !(error instanceof OutcomeUnknown)) {
+      for (const call of calls) call.mustGoAlone = true;
+      lane.requeue(calls);
+    } else {
+      for (const call of calls) settle(call, error);
+    }
+  }
+
+  #pushed(push: Push | undefined): void {
+    if (push?.type === "end" && push.subscription === 0) {
+      // The node is closing the connection. A request that has caused this must not be repeated.
+      const { error } = push;
+      if (!(error instanceof Unreachable || error instanceof NotAuthorized)) {
+        this.#abandonOperations(new OutcomeUnknown(`the node reported: ${error.message}`));
+      }
+      this.link.close(error.message);
+    } else if (push) {
+      for (const listener of this.listeners) listener.pushed(push);
+    }
+  }
+
+  #abandonOperations(error: RaftdError): void {
+    const { sent } = this.#lanes.operation;
+    const calls = [...sent.values()].flatMap(({ calls }) => calls);
+    sent.clear();
+    for (const call of calls) settle(call, error);
+  }
+
+  /** Move the rejected puts to another node, or fail them if all nodes have been tried. */
+  #leaveDrainingNode(): void {
+    if (!this.#drained || !this.isAttached) return;
+    if ([...this.#lanes.operation.sent.values()].some(isPut)) return;
+    const { error, calls } = this.#drained;
+    this.#drained = undefined;
+    if (++this.#drainingNodes < this.link.addressCount) {
+      this.link.leave("the node is draining");
+    } else {
+      this.#drainingNodes = 0;
+      for (const call of calls) reject(call, error);
+    }
+  }
+
+  // -- connections and time -----------------------------------------------------------------------
+
+  #attached(hello: NodeHello): void {
+    // Another cluster at the same address can give a new session the same number.
+    const isResumed = hello.session === this.#hello?.session && hello.epoch > 1;
+    this.#hello = hello;
+    this.#drained = undefined;
+    this.#isOutageReported = false;
+    this.#repliedAt = this.clock.awake;
+
+    for (const lane of Object.values(this.#lanes)) {
+      const unapplied: Call[] = [];
+      for (const [id, sent] of lane.sent) {
+        const mayBeApplied = lane === this.#lanes.operation && (!isResumed || id <= hello.lastId);
+        if (!mayBeApplied || (!isResumed && sent.request.put?.idempotencyKey)) {
+          for (const call of sent.calls) call.mayBeApplied ||= mayBeApplied;
+          unapplied.push(...sent.calls);
+          lane.sent.delete(id);
+        } else if (isResumed) {
+          this.#write(lane, id, { ...sent, isRepeat: true });
+        }
+      }
+      lane.requeue(unapplied);
+    }
+    if (!isResumed) {
+      const message = "the session ended before a reply arrived; the request may have taken effect";
+      this.#abandonOperations(new OutcomeUnknown(message));
+    }
+    for (const listener of this.listeners) listener.attached(isResumed);
+  }
+
+  #loginRefused(error: RaftdError): void {
+    for (const lane of Object.values(this.#lanes)) {
+      for (const call of lane.queue.splice(0)) reject(call, error);
+    }
+    this.#reportOutage(error);
+  }
+
+  #reportOutage(error: RaftdError): void {
+    if (this.#isOutageReported) return;
+    this.#isOutageReported = true;
+    for (const listener of this.listeners) listener.interrupted(error);
+  }
+
+  /** Process timeouts. The driver calls this every `TICK_MS`. */
+  tick(): void {
+    const { link, clock } = this;
+    const lanes = Object.values(this.#lanes);
+    link.checkTimeout();
+    if (lanes.every(({ sent }) => !sent.size)) this.#repliedAt = clock.awake;
+    // A node without a quorum still answers pings.
+    const isCutOff = this.isAttached && clock.awake > this.#repliedAt + CUT_OFF_MS;
+    if (isCutOff && link.addressCount > 1)
+      link.leave("the node does not answer; it may have no quorum");
+    if (link.failures >= link.addressCount && !this.#isOutageReported) {
+      this.#reportOutage(new Unreachable(`no node is reachable; retrying: ${link.problem}`));
+    }
+    for (const lane of lanes) this.#expire(lane);
+    for (const listener of this.listeners) listener.tick();
+  }
+
+  #expire(lane: Lane): void {
+    const hasExpired = (call: Call) => call.done && call.deadline <= this.clock.awake;
+    const cause = this.isAttached ? "the node is busy or has no quorum" : this.link.problem;
+    for (const call of lane.queue) {
+      if (hasExpired(call)) reject(call, new Unreachable(`request timed out: ${cause}`));
+    }
+    lane.queue = lane.queue.filter((call) => call.done);
+    const TimeoutError = lane === this.#lanes.operation ? OutcomeUnknown : Unreachable;
+    for (const { calls } of lane.sent.values()) {
+      for (const call of calls) {
+        if (hasExpired(call)) settle(call, new TimeoutError(`no reply arrived in time: ${cause}`));
+      }
+    }
+  }
+}
+
+function isPut({ request }: { request: Request }): boolean {
+  return request.put !== undefined;
+}
+
+function merge(calls: readonly Call[]): Request {
+  const puts = calls.map((call) => call.request.put as Put);
+  return protocol.put({ ...(puts[0] as Put), jobs: puts.flatMap((put) => put.jobs) });
+}
+
+/** Settle each call of a put with its own IDs. Those of copies belong to the last call. */
+function distributeIds(calls: readonly Call[], ids: number[]): void {
+  for (const call of calls) {
+    const count = call === calls.at(-1) ? ids.length : (call.request.put as Put).jobs.length;
+    settle(call, ids.splice(0, count));
+  }
+}
+
+function settle(call: Call, result: unknown): void {
+  const { done } = call;
+  call.done = undefined;
+  done?.(result);
+}
+
+/** Fail a call that the current session has not applied. */
+function reject(call: Call, error: RaftdError): void {
+  settle(call, call.mayBeApplied ? new OutcomeUnknown(error.message, { cause: error }) : error);
+}

@@ -1,0 +1,401 @@
+/**
+ * The jobs that a worker holds, from their delivery until their outcome is committed.
+ *
+ * The cluster pushes one job for each credit. The subscription keeps the sum of unused credit,
+ * waiting jobs and running jobs at `concurrency + prefetch`. Credit cannot be withdrawn, so to give
+ * up jobs or credit, it ends the stream of jobs and opens another.
+ *
+ * Events only change the state. `flush` derives the requests from it, once in each turn of the
+ * event loop.
+ */
+
+import { type AbortReason, OutcomeUnknown, RaftdError, Refused } from "../errors.js";
+import { AdaptivePrefetch } from "./prefetch.js";
+import type { Change, Delivery, Push, Request } from "./protocol.js";
+import * as protocol from "./protocol.js";
+import type { Callback, Session, SessionListener } from "./session.js";
+
+const TOUCHES_PER_TTR = 3;
+const PROGRESS_INTERVAL_MS = 1000;
+/** Deliveries are confirmed at this size. A node stops pushing at 1 MiB. */
+const CONFIRM_BYTES = 256 << 10;
+/** The time after which a prefetched job that has not started is handed back. */
+const MAX_WAIT_MS = 100;
+/** The time after the last prefetching at which unused credit is given up. */
+const SETTLE_MS = 1000;
+const RESUBSCRIBE_MS = 2000;
+/**
+ * While it prefetches, a worker collects deletes if this many operations are in flight. A crash
+ * loses them, and the wrong job is blamed. The first deletes are therefore never delayed, so that
+ * the restarted worker blames the right job.
+ */
+const BUSY_OPERATIONS = 4;
+const PROMPT_DELETES = 1000;
+
+export interface Reservation extends Delivery {
+  readonly arrivedAt: number;
+  touchedAt: number;
+  /** The progress that has not been sent yet. */
+  progress?: readonly [fraction: number, text: string] | undefined;
+  progressSentAt?: number;
+}
+
+/** Receives whether the job was still reserved, or the error if the outcome was not recorded. */
+export type OutcomeCallback = Callback<boolean>;
+
+export interface Consumer {
+  /** Run a job, and then call `free` and `forget`. The handler must not start synchronously. */
+  start(job: Reservation): void;
+  abort(job: Reservation, reason: AbortReason): void;
+  error(error: RaftdError): void;
+}
+
+export interface SubscriptionOptions {
+  readonly tubes: readonly string[];
+  readonly concurrency: number;
+  /** Undefined adapts to the speed of the jobs. */
+  readonly prefetch: number | undefined;
+}
+
+/** The subscription as the cluster knows it. */
+interface Stream {
+  readonly id: number;
+  credit: number;
+  /** The number of the last delivery. */
+  received: number;
+  unconfirmedBytes: number;
+  mustEnd: boolean;
+  /** The jobs from earlier streams. After a crash, the cluster would blame others for them too. */
+  readonly inherited: readonly Reservation[];
+}
+
+export class Subscription implements SessionListener {
+  /** All reserved jobs, by token. */
+  readonly #held = new Map<number, Reservation>();
+  #waiting: Reservation[] = [];
+  /** The jobs whose handlers occupy a slot, even if their reservations have ended. */
+  readonly #running = new Set<Reservation>();
+  readonly #deletes = new Map<Reservation, OutcomeCallback>();
+  #deleteCount = 0;
+
+  #stream: Stream | undefined;
+  /** Whether a request that opens or ends a stream is pending. */
+  #isChanging = false;
+  /** Whether the stream needs a flow request, because a reconnection has suspended it. */
+  #isSuspended = false;
+  #subscribeAt = 0;
+  #lastRefusal = "";
+  #pendingRequests = 0;
+  #onStopped: (() => void) | undefined;
+
+  readonly #adaptive: AdaptivePrefetch | undefined;
+  #prefetch: number;
+  #prefetchedAt = 0;
+  #tickedAt: number;
+
+  constructor(
+    private readonly session: Session,
+    private readonly options: SubscriptionOptions,
+    private readonly consumer: Consumer,
+  ) {
+    const { tubes, concurrency, prefetch } = options;
+    if (prefetch === undefined) this.#adaptive = new AdaptivePrefetch(session, tubes, concurrency);
+    this.#prefetch = prefetch ?? 0;
+    this.#tickedAt = session.clock.now;
+    session.listeners.add(this);
+    session.wake();
+  }
+
+  // -- calls of the consumer ----------------------------------------------------------------------
+
+  isHeld(job: Reservation): boolean {
+    return this.#held.get(job.token) === job;
+  }
+
+  /** Send an outcome. If it is rejected, the job stays reserved, and another outcome can follow. */
+  report(job: Reservation, outcome: Change, done: OutcomeCallback): void {
+    this.#submit(outcome, (missed) => {
+      if (!(missed instanceof Refused)) this.forget(job);
+      done(missed instanceof RaftdError ? missed : missed.length === 0);
+    });
+  }
+
+  /** Delete a job without a result, together with the others that end at about the same time. */
+  delete(job: Reservation, done: OutcomeCallback): void {
+    this.#deletes.set(job, done);
+    this.#deleteCount++;
+    this.session.wake();
+  }
+
+  /** Give the slot of a job to the next one, which need not wait for the commit of the outcome. */
+  free(job: Reservation, durationMs: number): void {
+    if (this.#running.delete(job)) this.#adaptive?.jobEnded(durationMs, job.group !== "");
+    this.session.wake();
+  }
+
+  /** Stop renewing a reservation. */
+  forget(job: Reservation): void {
+    if (this.isHeld(job)) this.#held.delete(job.token);
+  }
+
+  /** Start no further jobs. `done` is called when all jobs have been released or finished. */
+  stop(done: () => void): void {
+    this.#onStopped = done;
+    this.session.wake();
+  }
+
+  close(): void {
+    this.session.listeners.delete(this);
+  }
+
+  // -- events of the session ----------------------------------------------------------------------
+
+  attached(isResumed: boolean): void {
+    const jobs = [...this.#held.values()];
+    this.#isSuspended = isResumed;
+    if (isResumed) {
+      this.#touch(jobs); // this recovers the stop notices that were lost with the connection
+    } else {
+      this.#stream = undefined;
+      for (const job of jobs) this.#lose(job, "lost");
+    }
+  }
+
+  interrupted(error: RaftdError): void {
+    this.consumer.error(error);
+  }
+
+  pushed(push: Push): void {
+    const stream = this.#stream;
+    if (push.type === "stop") {
+      const job = this.#held.get(push.token);
+      if (!job) return;
+      if (push.reason === "timeLimit") this.#lose(job, push.reason);
+      else if (this.#waiting.includes(job)) this.#releaseWaiting((other) => other === job);
+      else this.consumer.abort(job, push.reason);
+    } else if (push.subscription !== stream?.id) {
+      // The jobs of an ended stream are listed in the reply that confirms its end.
+    } else if (push.type === "end") {
+      this.#stream = undefined;
+      this.#releaseWaiting(() => true);
+      this.#refused(push.error);
+    } else if (push.number > stream.received) {
+      const { now } = this.session.clock;
+      const job = { ...push.delivery, arrivedAt: now, touchedAt: now };
+      stream.received = push.number;
+      stream.credit = Math.max(0, stream.credit - 1);
+      stream.unconfirmedBytes += job.body.length + 4 * job.headers.flat().join("").length;
+      this.#held.set(job.token, job);
+      this.#waiting.push(job);
+    }
+  }
+
+  tick(): void {
+    const { now } = this.session.clock;
+    const jobs = [...this.#held.values()];
+    const blockedMs = now - this.#tickedAt;
+    this.#tickedAt = now;
+    const endangered = jobs.find(
+      (job) => Math.min(blockedMs, now - job.arrivedAt) > job.ttrMs / TOUCHES_PER_TTR,
+    );
+    if (endangered) this.consumer.error(explainBlock(blockedMs, endangered));
+
+    if (this.session.isAttached) {
+      this.#touch(jobs.filter((job) => now >= job.touchedAt + job.ttrMs / TOUCHES_PER_TTR));
+      for (const job of jobs) this.#sendProgress(job);
+    }
+    this.#releaseWaiting((job) => !this.#canStart(job));
+    if (this.#adaptive && this.#stream) this.#adapt(this.#adaptive, this.#stream);
+  }
+
+  flush(): void {
+    const isStopping = this.#onStopped !== undefined;
+    const isBusy = this.session.operationsInFlight >= BUSY_OPERATIONS;
+    const mayCollect = this.#prefetch > 0 && this.#deleteCount > PROMPT_DELETES && !isStopping;
+    if (!(isBusy && mayCollect)) this.#sendDeletes();
+    if (!isStopping) this.#startJobs();
+
+    if (this.#isChanging) return;
+    if (this.#stream && (isStopping || this.#stream.mustEnd)) this.#unsubscribe(this.#stream);
+    else if (this.#stream) this.#sendCredit(this.#stream);
+    else if (!isStopping) this.#subscribe();
+    else if (!this.#pendingRequests && !this.#held.size) this.#onStopped?.();
+  }
+
+  // -- the stream ---------------------------------------------------------------------------------
+
+  /** The number of further jobs that the worker has room for. */
+  get #room(): number {
+    return this.options.concurrency + this.#prefetch - this.#running.size - this.#waiting.length;
+  }
+
+  #subscribe(): void {
+    if (!this.session.isAttached || this.session.clock.now < this.#subscribeAt) return;
+    if (this.#adaptive) this.#prefetch = 0;
+    const { tubes, concurrency } = this.options;
+    const [credit, inherited] = [Math.max(0, this.#room), [...this.#running]];
+    this.#isChanging = true;
+    this.#isSuspended = false;
+    this.#submit(protocol.subscribe(tubes, credit, concurrency), (id) => {
+      this.#isChanging = false;
+      if (!(id instanceof RaftdError)) {
+        this.#stream = { id, credit, received: 0, unconfirmedBytes: 0, mustEnd: false, inherited };
+        this.#lastRefusal = "";
+      } else if (!(id instanceof OutcomeUnknown)) {
+        this.#refused(id);
+      }
+    });
+  }
+
+  #refused(error: RaftdError): void {
+    this.#subscribeAt = this.session.clock.now + RESUBSCRIBE_MS;
+    if (error.message !== this.#lastRefusal) this.consumer.error(error);
+    this.#lastRefusal = error.message;
+  }
+
+  #unsubscribe(stream: Stream): void {
+    this.#stream = undefined;
+    this.#isChanging = true;
+    this.#submit(protocol.unsubscribe(stream.id), (unconfirmed) => {
+      this.#isChanging = false;
+      if (unconfirmed instanceof RaftdError) return;
+      this.#change(
+        protocol.release,
+        unconfirmed.filter((job) => !this.#held.has(job.token)),
+      );
+    });
+    this.#releaseWaiting(() => true); // after the end, or the jobs would return to this stream
+  }
+
+  #sendCredit(stream: Stream): void {
+    const credit = Math.max(0, this.#room - stream.credit);
+    const isDue = credit > this.#prefetch / 2 || stream.unconfirmedBytes >= CONFIRM_BYTES;
+    if (!this.session.isAttached || !(isDue || this.#isSuspended)) return;
+    this.#isSuspended = false;
+    stream.credit += credit;
+    stream.unconfirmedBytes = 0;
+    this.#submit(protocol.flow(stream.id, stream.received, credit), (result) => {
+      if (result instanceof RaftdError) stream.mustEnd = true;
+    });
+  }
+
+  #adapt(adaptive: AdaptivePrefetch, stream: Stream): void {
+    const { now } = this.session.clock;
+    const count = adaptive.measure();
+    this.#prefetch = stream.inherited.some((job) => this.#running.has(job)) ? 0 : count;
+    if (this.#prefetch) this.#prefetchedAt = now;
+
+    const slotsAreFull = this.#running.size >= this.options.concurrency;
+    const isStuck = slotsAreFull && now - (this.#waiting[0]?.arrivedAt ?? now) >= MAX_WAIT_MS;
+    const hasSurplus = stream.credit > this.#room && now - this.#prefetchedAt >= SETTLE_MS;
+    if (this.session.isAttached && (isStuck || hasSurplus)) stream.mustEnd = true;
+  }
+
+  // -- reserved jobs ------------------------------------------------------------------------------
+
+  /** Return whether a job is still worth starting. A blocked event loop can outlast its ttr. */
+  #canStart(job: Reservation): boolean {
+    const { now } = this.session.clock;
+    const hasExpired = now >= job.arrivedAt + job.ttlLeftMs || now >= job.touchedAt + job.ttrMs;
+    return !job.isCancelled && !hasExpired;
+  }
+
+  #startJobs(): void {
+    if (this.#stream?.mustEnd) return;
+    const limited = [];
+    while (this.#running.size < this.options.concurrency) {
+      const job = this.#waiting.shift();
+      if (!job) break;
+      if (this.#canStart(job)) {
+        if (job.timeLimitMs) limited.push(job);
+        this.#running.add(job);
+        this.consumer.start(job);
+      } else {
+        this.#release([job]);
+      }
+    }
+    this.#change(protocol.startTimeLimit, limited);
+  }
+
+  #sendDeletes(): void {
+    if (!this.#deletes.size) return;
+    const callbacks = new Map(this.#deletes);
+    this.#deletes.clear();
+    this.#change(protocol.remove, [...callbacks.keys()], (job, result) => {
+      this.forget(job);
+      callbacks.get(job)?.(result);
+    });
+  }
+
+  #sendProgress(job: Reservation): void {
+    const { now } = this.session.clock;
+    if (!job.progress || now < (job.progressSentAt ?? -Infinity) + PROGRESS_INTERVAL_MS) return;
+    this.#submit(protocol.reportProgress(job, ...job.progress));
+    job.progress = undefined;
+    job.progressSentAt = now;
+  }
+
+  #touch(jobs: Reservation[]): void {
+    for (const job of jobs) job.touchedAt = this.session.clock.now;
+    this.#change(protocol.touch, jobs, (job, isReserved) => {
+      if (isReserved === false) this.#lose(job, "lost");
+    });
+  }
+
+  #lose(job: Reservation, reason: AbortReason): void {
+    if (!this.isHeld(job)) return;
+    this.forget(job);
+    this.#waiting = this.#waiting.filter((other) => other !== job);
+    this.consumer.abort(job, reason);
+  }
+
+  #releaseWaiting(matches: (job: Reservation) => boolean): void {
+    this.#release(this.#waiting.filter(matches));
+    this.#waiting = this.#waiting.filter((job) => this.isHeld(job));
+  }
+
+  #release(jobs: Reservation[]): void {
+    for (const job of jobs) this.forget(job);
+    this.#change(protocol.release, jobs);
+  }
+
+  /** Apply an operation to any number of jobs, and pass the result for each job to `done`. */
+  #change<Job extends Delivery>(
+    operation: (jobs: Job[]) => Change,
+    jobs: Job[],
+    done?: (job: Job, result: boolean | RaftdError) => void,
+  ): void {
+    // A reply lists only IDs. If a job occurs twice, its older reservation is the one that ended.
+    const sorted = jobs.toSorted((a, b) => (a.token < b.token ? -1 : 1));
+    while (sorted.length) {
+      const batch = sorted.splice(0, protocol.MAX_JOBS_PER_OPERATION);
+      this.#submit(operation(batch), (missed) => {
+        for (const job of batch) {
+          done?.(job, missed instanceof RaftdError ? missed : !removeOnce(missed, job.id));
+        }
+      });
+    }
+  }
+
+  #submit<T>(request: Request<T>, done?: Callback<T>): void {
+    this.#pendingRequests++;
+    this.session.submit(request, (result) => {
+      this.#pendingRequests--;
+      done?.(result);
+    });
+  }
+}
+
+/** Remove the first occurrence of `id`. Return whether there was one. */
+function removeOnce(ids: number[], id: number): boolean {
+  const index = ids.indexOf(id);
+  if (index >= 0) ids.splice(index, 1);
+  return index >= 0;
+}
+
+function explainBlock(blockedMs: number, job: Reservation): RaftdError {
+  return new RaftdError(
+    `the event loop was blocked for ${Math.round(blockedMs)} ms, and job ${job.id} has a time to ` +
+      `run of ${job.ttrMs} ms; raise ttrMs, or move the work to a worker thread`,
+  );
+}

@@ -1,0 +1,96 @@
+/** The client's only socket and periodic timer. The driver makes no decisions of its own. */
+
+import { randomBytes } from "node:crypto";
+import net from "node:net";
+import tls from "node:tls";
+import { Clock, TICK_MS } from "./core/clock.js";
+import { type Address, encodeHello } from "./core/protocol.js";
+import { Session } from "./core/session.js";
+import type { ClusterUrl } from "./url.js";
+
+export class Driver {
+  readonly session: Session;
+  readonly #sessionToken = randomBytes(16);
+  #socket: net.Socket | undefined;
+  #timer: NodeJS.Timeout | undefined;
+  #isTurnScheduled = false;
+  #holds = 0;
+
+  constructor(
+    private readonly url: ClusterUrl,
+    private readonly name: string,
+  ) {
+    const clock = new Clock(performance.now());
+    this.session = new Session(url.addresses, clock, Math.random, () => this.#scheduleTurn());
+  }
+
+  /** Keep the process alive, and reconnect if necessary, until the returned function is called. */
+  hold(): () => void {
+    this.#timer ??= setInterval(() => this.#handle(() => this.session.tick()), TICK_MS);
+    if (this.#holds++ === 0) this.#timer.ref();
+    return () => {
+      if (--this.#holds === 0) this.#timer?.unref();
+    };
+  }
+
+  close(): void {
+    clearInterval(this.#timer);
+    this.session.link.close("the client is closed");
+    this.#dropClosedSocket();
+  }
+
+  /** Pass an event to the core. */
+  #handle(event: () => void): void {
+    this.session.clock.advanceTo(performance.now());
+    event();
+    this.#dropClosedSocket();
+    this.#scheduleTurn();
+  }
+
+  /** Send everything that accumulates in this turn of the event loop with one write. */
+  #scheduleTurn(): void {
+    if (this.#isTurnScheduled) return;
+    this.#isTurnScheduled = true;
+    setImmediate(() => {
+      this.#isTurnScheduled = false;
+      this.session.clock.advanceTo(performance.now());
+      const output = this.session.output();
+      if (output.length) this.#socket?.write(output);
+      this.#dropClosedSocket();
+      const address = this.#holds ? this.session.link.dial() : undefined;
+      if (address) this.#connect(address);
+    });
+  }
+
+  #connect({ host, port }: Address): void {
+    const { link } = this.session;
+    const { credentials, secureContext } = this.url.reloadSecrets();
+    // Certificates have names without a final dot, and addresses are not sent as server names.
+    const servername = net.isIP(host) ? "" : host.replace(/\.$/, "");
+    const socket = secureContext
+      ? tls.connect({ host, port, servername, secureContext })
+      : net.connect({ host, port });
+    this.#socket = socket.setNoDelay().unref();
+
+    const on = <T>(name: string, event: (argument: T) => void) =>
+      socket.on(name, (argument) => {
+        if (socket === this.#socket) this.#handle(() => event(argument));
+      });
+    on(secureContext ? "secureConnect" : "connect", () => {
+      const hello = encodeHello(this.#sessionToken, this.name, credentials);
+      link.opened(hello, credentials.password !== "");
+    });
+    on("data", (chunk: Buffer) => link.received(chunk));
+    on("error", (error: SocketError) => link.close(error.reason || error.message || error.code));
+    on("close", () => link.close("the node has closed the connection"));
+  }
+
+  #dropClosedSocket(): void {
+    if (this.session.link.state !== "closed") return;
+    this.#socket?.destroy();
+    this.#socket = undefined;
+  }
+}
+
+/** OpenSSL sets a readable `reason`. If a host has several addresses, the message is empty. */
+type SocketError = Error & { code: string; reason?: string };

@@ -1,0 +1,64 @@
+/** The base class of the client's errors. The class shows whether a request has taken effect. */
+export class RaftdError extends Error {
+  override get name(): string {
+    return this.constructor.name;
+  }
+}
+
+/** No node was reachable in time. The request did not take effect. */
+export class Unreachable extends RaftdError {}
+
+/** The request was sent, but no reply arrived. It may have taken effect, or may do so later. */
+export class OutcomeUnknown extends RaftdError {}
+
+/** The job has not ended within the timeout of `wait`. */
+export class TimedOut extends RaftdError {}
+
+/** The cluster rejected the request, which did not take effect. */
+export class Refused extends RaftdError {}
+
+/** The job or tube does not exist. */
+export class NotFound extends Refused {}
+
+/** A job or its result exceeds the cluster's size limit. */
+export class TooLarge extends Refused {}
+
+/** The tube is full or, with a subclass, the memory or the disk. Try again later. */
+export class TubeFull extends Refused {}
+
+/** A node has no memory for the request. */
+export class MemoryFull extends TubeFull {}
+
+/** Too few nodes have free disk space. */
+export class DiskFull extends TubeFull {}
+
+/** The user's quota is exhausted. Try again later. */
+export class OverQuota extends Refused {}
+
+/** All known nodes are draining, and reject new jobs. Try again later. */
+export class Draining extends Refused {}
+
+/** Authentication failed, or the user lacks a right. */
+export class NotAuthorized extends Refused {}
+
+/** The idempotency key was already used for a different put. */
+export class KeyReused extends Refused {}
+
+/** The reservation ended before the outcome of its job was recorded. The job may run again. */
+export class LostReservation extends RaftdError {}
+
+const ABORT_MESSAGES = {
+  cancelled: "the job was cancelled",
+  timeLimit: "the job has exceeded its time limit",
+  lost: "the reservation has ended; another worker may have the job",
+  stopped: "the worker is stopping",
+};
+
+export type AbortReason = keyof typeof ABORT_MESSAGES;
+
+/** The `reason` of `job.signal`. */
+export class JobAborted extends RaftdError {
+  constructor(readonly reason: AbortReason) {
+    super(ABORT_MESSAGES[reason]);
+  }
+}

@@ -1,0 +1,23 @@
+/**
+ * A client and worker for raftd.
+ *
+ * `core/` holds the protocol. It touches no socket, file, timer or clock: it receives bytes and the
+ * current time, and returns the bytes to send. Read it from the bottom up:
+ *
+ *     msgpack.ts, frames.ts   bytes
+ *     protocol.ts             requests and replies
+ *     link.ts                 one connection at a time, and the choice of a node
+ *     session.ts              requests that outlive connections (with batching.ts)
+ *     subscription.ts         the jobs that a worker holds (with prefetch.ts)
+ *
+ * `driver.ts` connects the core to a socket and to the event loop. `client.ts` and `worker.ts` are
+ * the public API, and `attempt.ts` runs the handler for one job.
+ */
+
+export { Client, type ClientOptions, type Logger, type WaitOptions } from "./client.js";
+export type { JobInfo, JobResult, TubeStats } from "./core/protocol.js";
+export * from "./errors.js";
+export type { Job } from "./job.js";
+export type { JobOptions, Payload, PutManyOptions, PutOptions, UniqueOptions } from "./puts.js";
+export * from "./verdicts.js";
+export type { Handler, StopOptions, Worker, WorkerEvents, WorkOptions } from "./worker.js";

@@ -1,0 +1,67 @@
+import * as check from "./arguments.js";
+import { Content } from "./core/content.js";
+import type { Put } from "./core/protocol.js";
+import type { Reservation } from "./core/subscription.js";
+import { type JobOptions, type Payload, toSuccessor } from "./puts.js";
+
+const MAX_PROGRESS_LENGTH = 200;
+
+// biome-ignore lint/suspicious/noExplicitAny: like JSON.parse, untyped tubes have untyped payloads
+export type Untyped = any;
+
+/** What a job needs from the attempt that runs it. */
+export interface JobContext {
+  readonly reservation: Reservation;
+  readonly controller: AbortController;
+  addSuccessor(put: Put): void;
+}
+
+/** A job that a handler receives. `Data` is the type of `json`. */
+export class Job<Data = Untyped, Tubes = Untyped, Tube = string> extends Content<Data> {
+  readonly id: number;
+  readonly tube: Tube;
+  /** The number of this attempt, starting at 1. Only failed attempts increase it. */
+  readonly attempt: number;
+  readonly priority: number;
+  readonly group: string;
+  readonly headers: Readonly<Record<string, string>>;
+  /** A number that increases with each reservation, for use as a fencing token. */
+  readonly token: number;
+  readonly #context: JobContext;
+
+  /** @internal */
+  constructor(context: JobContext) {
+    const { reservation } = context;
+    super(reservation.body);
+    this.#context = context;
+    this.id = reservation.id;
+    this.tube = reservation.tube as Tube;
+    this.attempt = reservation.failures + 1;
+    this.priority = reservation.priority;
+    this.group = reservation.group;
+    this.headers = Object.fromEntries(reservation.headers);
+    this.token = reservation.token;
+  }
+
+  /** Aborted with a `JobAborted` when the handler must stop. */
+  get signal(): AbortSignal {
+    return this.#context.controller.signal;
+  }
+
+  /** Report progress from 0 to 1. The latest report is sent at most once a second. */
+  reportProgress(fraction: number, text = ""): void {
+    if (typeof fraction !== "number" || !(fraction >= 0 && fraction <= 1)) {
+      throw check.invalid("fraction", "a number from 0 to 1", fraction);
+    }
+    const shortened = check.text("text", text).slice(0, MAX_PROGRESS_LENGTH);
+    this.#context.reservation.progress = [fraction, shortened];
+  }
+
+  /** Put a job when the handler returns, in the same atomic operation that completes this job. */
+  addSuccessor<Next extends keyof Tubes & string>(
+    tube: Next,
+    options: Payload<Tubes[Next]> & JobOptions,
+  ): void {
+    this.#context.addSuccessor(toSuccessor(tube, options as Payload & JobOptions));
+  }
+}

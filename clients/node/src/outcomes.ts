@@ -1,0 +1,80 @@
+/** The conversion of whatever a handler returns or throws. */
+
+import { inspect } from "node:util";
+import { isNativeError, isUint8Array } from "node:util/types";
+import type { Change, Delivery, Failure } from "./core/protocol.js";
+import * as protocol from "./core/protocol.js";
+import { Bury, DeadLetter, Retry, Snooze, Verdict } from "./verdicts.js";
+
+const MAX_MESSAGE_LENGTH = 1024;
+const MAX_STACK_LENGTH = 4096;
+const MAX_CAUSES = 4;
+
+/** Return the result to store, or undefined if there is none. Throws if it cannot be encoded. */
+export function toResult(value: unknown): Buffer | undefined {
+  if (value === undefined || value === null) return undefined;
+  return Buffer.from(typeof value === "string" || isUint8Array(value) ? value : stringify(value));
+}
+
+function stringify(value: unknown): string {
+  const json = JSON.stringify(value);
+  if (json === undefined) throw new TypeError(`a ${typeof value} cannot be encoded as JSON`);
+  return json;
+}
+
+/** Return the operation for a job whose handler has thrown, and whether it records a failure. */
+export function toOutcome(job: Delivery, thrown: unknown): { change: Change; isFailure: boolean } {
+  const failure = describe(thrown);
+  let change = protocol.fail(job, failure);
+  try {
+    if (thrown instanceof Snooze) {
+      return { change: protocol.snooze(job, clampDelay(thrown.delayMs)), isFailure: false };
+    }
+    if (thrown instanceof Retry) change = protocol.fail(job, failure, clampDelay(thrown.delayMs));
+    if (thrown instanceof Bury) change = protocol.bury(job, failure);
+    if (thrown instanceof DeadLetter) change = protocol.deadLetter(job, failure);
+  } catch {
+    // Even `instanceof` throws for a revoked proxy, which is an ordinary failure.
+  }
+  return { change, isFailure: true };
+}
+
+function clampDelay(delayMs: number): number {
+  return Math.min(Math.max(Math.ceil(delayMs) || 0, 0), protocol.MAX_DURATION_MS);
+}
+
+/** Return a thrown value as an Error. This never throws. */
+export function asError(thrown: unknown): Error {
+  return isNativeError(thrown) ? thrown : new Error(describe(thrown).message, { cause: thrown });
+}
+
+/** Describe any thrown value within the limits of the cluster. This never throws. */
+export function describe(thrown: unknown): Failure {
+  try {
+    const stacks = [];
+    for (let error = thrown; isError(error) && stacks.length <= MAX_CAUSES; error = error.cause) {
+      // A long message must not displace the frames.
+      const message = String(error.message);
+      stacks.push(String(error.stack).replace(message, () => shorten(message)));
+    }
+    const stack = stacks.join("\nCaused by: ").slice(0, MAX_STACK_LENGTH);
+    return { message: shorten(toMessage(thrown)), stack };
+  } catch {
+    return { message: "the handler threw a value that cannot be described", stack: "" };
+  }
+}
+
+function toMessage(thrown: unknown): string {
+  if (thrown instanceof Verdict && thrown.message) return String(thrown.message);
+  if (isError(thrown)) return Error.prototype.toString.call(thrown);
+  return typeof thrown === "string" && thrown ? thrown : inspect(thrown);
+}
+
+/** An error from another realm is not an instance of Error, and a DOMException is not native. */
+function isError(value: unknown): value is Error {
+  return value instanceof Error || isNativeError(value);
+}
+
+function shorten(message: string): string {
+  return message.slice(0, MAX_MESSAGE_LENGTH);
+}

@@ -1,0 +1,32 @@
+/** An error that a handler throws to decide what happens to its job. */
+export abstract class Verdict extends Error {
+  override get name(): string {
+    return this.constructor.name;
+  }
+}
+
+/** A failed attempt. The job runs again after `delayMs`, instead of after the tube's backoff. */
+export class Retry extends Verdict {
+  readonly delayMs: number;
+
+  constructor(message: string, options: ErrorOptions & { delayMs: number }) {
+    super(message, options);
+    this.delayMs = options.delayMs;
+  }
+}
+
+/** A request to run the job again after `delayMs`, without counting this attempt as failed. */
+export class Snooze extends Verdict {
+  readonly delayMs: number;
+
+  constructor({ delayMs }: { delayMs: number }) {
+    super(`run again in ${delayMs} ms`);
+    this.delayMs = delayMs;
+  }
+}
+
+/** A permanent failure. The job stays buried until it is kicked or deleted. */
+export class Bury extends Verdict {}
+
+/** A permanent failure. The job moves to the dead letter tube, or is buried if there is none. */
+export class DeadLetter extends Verdict {}

@@ -1,0 +1,167 @@
+import { EventEmitter } from "node:events";
+import * as check from "./arguments.js";
+import { Attempt, type AttemptHost } from "./attempt.js";
+import type { Logger } from "./client.js";
+import { MAX_CREDIT } from "./core/protocol.js";
+import { type Reservation, Subscription } from "./core/subscription.js";
+import type { Driver } from "./driver.js";
+import { OutcomeUnknown } from "./errors.js";
+import type { Job } from "./job.js";
+import { describe } from "./outcomes.js";
+
+const MAX_TUBES = 100;
+/** Kubernetes kills a process 30 seconds after SIGTERM. */
+const DEFAULT_GRACE_MS = 25_000;
+/** The time for releasing jobs after the grace period. */
+const RELEASE_TIMEOUT_MS = 3000;
+const MAX_TIMER_MS = 2 ** 31 - 1;
+
+/** A function that processes a job. Returning completes the job, and throwing fails the attempt. */
+export type Handler<J = Job, Result = unknown> = (job: J) => Result | PromiseLike<Result>;
+
+export interface WorkOptions {
+  /** The number of jobs that run at the same time. The default is 1. */
+  concurrency?: number | undefined;
+  /** The number of further jobs to reserve in advance. By default, it adapts to their speed. */
+  prefetch?: number | undefined;
+}
+
+export interface StopOptions {
+  /** The time that running jobs have to finish. The default is 25 seconds. */
+  graceMs?: number | undefined;
+}
+
+export interface WorkerEvents<J = Job, Result = unknown> {
+  /** The cluster has recorded that the job is done. */
+  completed: [job: J, result: Result];
+  /** The cluster has recorded a failed attempt. Without a listener, it is logged. */
+  failed: [job: J, error: Error];
+  /** A problem that the worker survives, such as an outage. Without a listener, it is logged. */
+  error: [error: Error];
+}
+
+/** A running worker, as returned by `Client.work`. It keeps the process alive until it stops. */
+export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents<J, Result>> {
+  /** Resolves when the worker has stopped. It never rejects. */
+  readonly done: Promise<void>;
+  readonly #subscription: Subscription;
+  readonly #attempts = new Map<Reservation, Attempt>();
+  readonly #logger: Logger;
+  #resolveDone = () => {};
+  #released: Promise<void> | undefined;
+
+  /** @internal */
+  constructor(
+    driver: Driver,
+    logger: Logger,
+    names: readonly string[],
+    handler: Handler<J, Result>,
+    options: WorkOptions,
+  ) {
+    super();
+    check.checkOptions(options, ["concurrency", "prefetch"]);
+    const { concurrency = 1, prefetch } = options;
+    const tubes = [...new Set(names.map(check.tubeName))];
+    check.integer("the number of tubes", tubes.length, 1, MAX_TUBES);
+    check.integer("concurrency", concurrency, 1, MAX_CREDIT);
+    check.integer("prefetch", prefetch ?? 0, 0, MAX_CREDIT - concurrency);
+    if (typeof handler !== "function") throw check.invalid("the handler", "a function", handler);
+
+    this.#logger = logger;
+    this.#subscription = new Subscription(
+      driver.session,
+      { tubes, concurrency, prefetch },
+      {
+        start: (reservation) => this.#start(new Attempt(host, reservation)),
+        abort: (reservation, reason) => this.#attempts.get(reservation)?.abort(reason),
+        error: (error) => this.#reportError(error),
+      },
+    );
+    const host: AttemptHost = {
+      subscription: this.#subscription,
+      tubes,
+      handler: (job) => handler(job as J),
+      completed: (job, result) => this.#notify("completed", [job, result]),
+      failed: (job, error) => this.#reportFailure(job, error),
+      error: (error) => this.#reportError(error),
+    };
+    this.done = new Promise<void>((resolve) => {
+      this.#resolveDone = resolve;
+    }).then(driver.hold());
+  }
+
+  /**
+   * Stop gracefully: release the jobs that have not started, and wait for the others. After
+   * `graceMs`, abort and release those too. A released job does not count as failed.
+   *
+   * Another call can shorten the grace period.
+   */
+  async stop(options: StopOptions = {}): Promise<void> {
+    check.checkOptions(options, ["graceMs"]);
+    const graceMs = Math.min(options.graceMs ?? DEFAULT_GRACE_MS, MAX_TIMER_MS);
+    check.duration("graceMs", graceMs);
+    this.#released ??= new Promise((resolve) => this.#subscription.stop(resolve));
+
+    await this.#waitFor(this.#attemptsEnded(), graceMs);
+    for (const attempt of this.#attempts.values()) attempt.abort("stopped");
+    await this.#waitFor(Promise.all([this.#attemptsEnded(), this.#released]), RELEASE_TIMEOUT_MS);
+
+    for (const { id } of this.#attempts.keys()) {
+      const problem = "the worker stopped before the outcome was confirmed; it may run again";
+      this.#reportError(new OutcomeUnknown(`job ${id}: ${problem}`));
+    }
+    this.#attempts.clear();
+    this.#subscription.close();
+    this.#resolveDone();
+    await this.done;
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.stop();
+  }
+
+  #start(attempt: Attempt): void {
+    this.#attempts.set(attempt.reservation, attempt);
+    void attempt.done.then(() => this.#attempts.delete(attempt.reservation));
+  }
+
+  #attemptsEnded(): Promise<unknown> {
+    return Promise.all([...this.#attempts.values()].map((attempt) => attempt.done));
+  }
+
+  /** Wait for `event`, but at most for `timeoutMs`, or until another call of `stop` has ended. */
+  async #waitFor(event: Promise<unknown>, timeoutMs: number): Promise<void> {
+    let timer: NodeJS.Timeout | undefined;
+    const timeout = new Promise((resolve) => {
+      timer = setTimeout(resolve, timeoutMs);
+    });
+    await Promise.race([event, timeout, this.done]);
+    clearTimeout(timer);
+  }
+
+  #reportFailure(job: Job, error: Error): void {
+    if (this.#notify("failed", [job, error])) return;
+    const { message, stack } = describe(error);
+    this.#log(
+      `job ${job.id} in tube ${job.tube} failed attempt ${job.attempt}: ${stack || message}`,
+    );
+  }
+
+  #reportError(error: Error): void {
+    if (!this.#notify("error", [error])) this.#log(error.message);
+  }
+
+  /** Call the listeners of an event, which cannot disturb the worker. Return whether it has any. */
+  #notify(event: keyof WorkerEvents, values: unknown[]): boolean {
+    const listeners = (this as EventEmitter).rawListeners(event);
+    for (const listener of listeners) {
+      const call = async () => listener.apply(this, values);
+      call().catch((error) => this.#log(`a "${event}" listener threw ${describe(error).message}`));
+    }
+    return listeners.length > 0;
+  }
+
+  #log(message: string): void {
+    this.#logger.warn(`raftd: ${message}`);
+  }
+}

@@ -1,0 +1,78 @@
+import assert from "node:assert/strict";
+import fs from "node:fs";
+import path from "node:path";
+import { after, test } from "node:test";
+import { fileURLToPath } from "node:url";
+import { Cluster, run, startProgram, until } from "./cluster.mjs";
+
+const cluster = await Cluster.start();
+after(() => cluster.stop());
+
+const root = fileURLToPath(new URL("..", import.meta.url));
+const read = (name) => fs.readFileSync(path.join(root, name), "utf8");
+const guide = read("../../docs/node.md");
+const project = path.join(cluster.directory, "project");
+const write = (name, text) => fs.writeFileSync(path.join(project, name), text);
+
+/** Pack a copy of the source, so that the build does not disturb the other tests. */
+async function installPackedFile() {
+  const copy = path.join(cluster.directory, "package");
+  for (const name of ["package.json", "tsconfig.json", "src"]) {
+    fs.cpSync(path.join(root, name), path.join(copy, name), { recursive: true });
+  }
+  fs.symlinkSync(path.join(root, "node_modules"), path.join(copy, "node_modules"));
+  await run("npm", ["pack", "--offline"], { cwd: copy });
+  fs.mkdirSync(project);
+  write("package.json", "{}");
+  const file = path.join(copy, /raftd-[\d.]+\.tgz/.exec(guide)[0]);
+  await run("npm", ["install", "--offline", "--no-audit", file], { cwd: project });
+}
+
+/** CommonJS has no top-level await. */
+function toCommonJs(source) {
+  const text = source.replaceAll(".mjs", ".cjs");
+  return /^const .* await/m.test(text) ? text.replace(/^const.*/ms, "(async () => {$&})();") : text;
+}
+
+test("the guide's examples compile strictly and run, in both module systems", async (t) => {
+  await installPackedFile();
+  for (const [, source, name] of guide.matchAll(/^```ts\n(\/\/ (\w+)\.mts\n.*?)^```/gms)) {
+    write(`${name}.mts`, source);
+    write(`${name}.cts`, toCommonJs(source));
+  }
+  write("types.mts", read("test/types.mts"));
+  const typeRoots = [path.join(root, "node_modules/@types")];
+  const options = { strict: true, module: "node16", target: "es2022", lib: ["esnext"], typeRoots };
+  write(
+    "tsconfig.json",
+    JSON.stringify({ compilerOptions: { ...options, skipDefaultLibCheck: true } }),
+  );
+  await run(path.join(root, "node_modules/.bin/tsc"), [], { cwd: project });
+
+  const env = { ...process.env, RAFTD_URL: cluster.url };
+  const start = (...args) => startProgram(t, args, { cwd: project, env });
+  const complete = async (...args) => {
+    const program = start(...args);
+    assert.equal(await program.status, 0, program.output);
+    return program.output;
+  };
+  await cluster.raftd(/^raftd (tube set .*)/m.exec(guide)[1]);
+  for (const extension of ["mjs", "cjs"]) {
+    const [, id] = /^put job (\d+)\n$/.exec(await complete(`send.${extension}`));
+    const worker = start(`worker.${extension}`);
+    await until(() => worker.output.includes(`job ${id}: sent`));
+    assert.equal(await complete(`wait.${extension}`), "done sent\n");
+    worker.kill("SIGTERM");
+    assert.equal(await worker.status, 0);
+  }
+  assert.equal((await cluster.connect(t).stats("shop.audit")).ready, 4);
+
+  const [, example] = /^```js\n(.*?)^```/ms.exec(read("../../README.md"));
+  write("readme.mjs", example.replace(/raftd:\/\/[^"]+/, cluster.url));
+  const readme = start("readme.mjs");
+  await until(() => readme.output.includes("sending to"));
+});
+
+test("the package has the version of raftd", async () => {
+  assert.ok((await cluster.raftd("--version")).includes(JSON.parse(read("package.json")).version));
+});

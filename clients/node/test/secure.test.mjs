@@ -1,0 +1,58 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import fs from "node:fs";
+import { after, test } from "node:test";
+import { Draining, NotAuthorized, Unreachable } from "raftd";
+import { Cluster, until } from "./cluster.mjs";
+import { checkFailover, FAULTS } from "./failover.mjs";
+
+const cluster = await Cluster.start({ size: 3, isSecure: true });
+after(() => cluster.stop());
+
+test("each job runs once while the nodes are killed and drained in turn", (t) =>
+  checkFailover(t, cluster, "shop.failover", [FAULTS.kill, FAULTS.drain], 1200));
+
+test("puts leave a draining node in order, and fail only if all nodes drain", async (t) => {
+  const queue = cluster.connect(t, {}, cluster.urlOf(1));
+  await queue.stats("shop.drain");
+  await Promise.all([1, 2].map((node) => cluster.setDraining(node, true)));
+  const puts = Array.from({ length: 200 }, (_, json) =>
+    queue.put("shop.drain", { json, group: `${json % 2}` }),
+  );
+  const ids = await Promise.all(puts);
+  assert.deepEqual(
+    ids,
+    ids.map((_, index) => ids[0] + index),
+  );
+  await cluster.setDraining(3, true);
+  await assert.rejects(queue.put("shop.drain", { json: 0 }), Draining);
+  await Promise.all(cluster.ids.map((node) => cluster.setDraining(node, false)));
+  assert.equal(await queue.put("shop.drain", { json: 0 }), ids.at(-1) + 1);
+});
+
+test("certificates can be strings, and a wrong token or authority is named", async (t) => {
+  const [address, query] = cluster.url.split("?");
+  const [ca, cert, key] = ["ca", "certificate", "key"].map((name) =>
+    fs.readFileSync(new URLSearchParams(query).get(name), "utf8"),
+  );
+  const put = (options) => cluster.connect(t, options, address).put("shop", { json: 1 });
+  assert.ok(await put({ tls: { ca, cert, key } }));
+  await assert.rejects(put({ tls: { ca, cert, key }, token: "wrong" }), NotAuthorized);
+  await assert.rejects(
+    put({ tls: { cert, key }, timeoutMs: 3000 }),
+    (error) => error instanceof Unreachable && /certificate/.test(error.message),
+  );
+  await assert.rejects(cluster.connect(t).put("other", { json: 1 }), /lacks the right put/);
+});
+
+test("a worker reports a revoked right, and continues when it is granted again", async (t) => {
+  const queue = cluster.connect(t);
+  const worker = queue.work("shop.rights", () => {});
+  await until(async () => (await queue.stats("shop.rights"))?.waiting);
+  const reported = once(worker, "error");
+  await cluster.raftd("grant shop work shop.rights --deny");
+  const id = await queue.put("shop.rights", { json: 1 });
+  assert.ok((await reported)[0] instanceof NotAuthorized);
+  await cluster.raftd("revoke shop work shop.rights --deny");
+  assert.equal((await queue.wait(id)).outcome, "done");
+});

@@ -1,0 +1,28 @@
+// Compiled, but not run, by package.test.mjs.
+import { Client, type Job } from "raftd";
+
+await using queue = new Client<{ mail: { to: string }; sum: number[]; raw: unknown }>();
+
+// @ts-expect-error: a wrong payload
+await queue.put("mail", { json: { to: 1 } });
+// @ts-expect-error: a wrong payload in a list
+await queue.putMany("sum", [{ json: [1] }, { json: "2" }]);
+// @ts-expect-error: an unknown tube
+await queue.put("mial", { json: { to: "ada" } });
+// @ts-expect-error: a raw body would bypass the type
+await queue.put("mail", { body: "ada" });
+await queue.put("raw", { body: "ada" });
+await new Client().put("any", { body: new Uint8Array(1) });
+
+await using worker = queue.work(["mail", "sum"], async (job) => {
+  // @ts-expect-error: a wrong payload of a successor
+  job.addSuccessor("sum", { json: "1" });
+  return job.tube === "mail" ? job.json.to.length : job.json.length;
+});
+worker.on("completed", (job, result) => job.id + result);
+
+const send = (job: Job<{ to: string }>) => job.json.to;
+queue.work("mail", send);
+// @ts-expect-error: the handler of another tube
+queue.work("sum", send);
+new Client().work("any", send);

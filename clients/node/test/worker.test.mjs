@@ -1,0 +1,229 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { after, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Bury, DeadLetter, Retry, Snooze } from "raftd";
+import { Cluster, startProgram, until } from "./cluster.mjs";
+
+const cluster = await Cluster.start({ session_timeout_ms: 2000 });
+after(() => cluster.stop());
+
+const hang = (job) => sleep(3_600_000, null, { signal: job.signal });
+
+/** Start a worker whose jobs wait for their signals, and return it with its first job. */
+function startHanging(queue, tube, options) {
+  return new Promise((resolve) => {
+    const handler = (job) => {
+      resolve({ worker, job });
+      return hang(job);
+    };
+    const worker = queue.work(tube, handler, options);
+  });
+}
+
+test("any returned value completes its job", async (t) => {
+  const queue = cluster.connect(t);
+  await cluster.setPolicy("returns", { retain_s: 600 });
+  const cases = [
+    [{ a: 1 }, '{"a":1}'],
+    ["text", "text"],
+    [Buffer.from("bytes"), "bytes"],
+    [undefined, ""],
+    [0, "0"],
+    ["👍"[0], "\ufffd"],
+    ...[1n, Symbol(), "x".repeat(1.5e6), "x".repeat(1e7)].map((unstorable) => [unstorable, ""]),
+  ];
+  queue.work("returns", (job) => cases[job.json][0]);
+  for (const [json, [, expected]] of cases.entries()) {
+    const { outcome, text } = await queue.wait(await queue.put("returns", { json }));
+    assert.deepEqual([outcome, text], ["done", expected]);
+  }
+  assert.equal(queue.logged.filter((line) => line.includes("was not stored")).length, 4);
+});
+
+test("any thrown value fails only its own job", async (t) => {
+  const queue = cluster.connect(t);
+  await cluster.setPolicy("throws", { max_attempts: 1 });
+  const revoked = Proxy.revocable({}, {});
+  revoked.revoke();
+  const cases = [
+    [new RangeError("outer", { cause: new Error("inner") }), /^RangeError: outer$/, /by: .*inner/],
+    [new Error("x".repeat(1e7)), /^Error: x{1017}$/, /worker\.test\.mjs/],
+    [new Error(`${"x".repeat(1016)}👍`), /x\ufffd$/],
+    ["a string", /^a string$/],
+    [undefined, /^undefined$/],
+    [Object.create(null), /null prototype/],
+    [revoked.proxy, /cannot be described/],
+  ];
+  queue.work("throws", (job) => {
+    throw cases[job.json][0];
+  });
+  for (const [json, [, message, stack = /^/]] of cases.entries()) {
+    const id = await queue.put("throws", { json });
+    const job = await until(() => queue.peek(id).then((job) => job.failures && job));
+    assert.match(job.error, message);
+    assert.match(job.stack, stack);
+  }
+  await until(() => queue.logged.length === cases.length);
+});
+
+test("verdicts decide what happens to a job", async (t) => {
+  const queue = cluster.connect(t);
+  await cluster.setPolicy("verdicts", { dead_letter: "dead", backoff: [1] });
+  const cases = [
+    [new Retry("later", { delayMs: 600_000 }), ["verdicts", "delayed", 1, "later", true]],
+    [new Snooze({ delayMs: Infinity }), ["verdicts", "delayed", 0, "", true]],
+    [new Bury("never"), ["verdicts", "buried", 0, "never", false]],
+    [new DeadLetter("poison"), ["dead", "ready", 0, "poison", false]],
+  ];
+  const ids = await queue.putMany(
+    "verdicts",
+    cases.map((_, json) => ({ json })),
+  );
+  const worker = queue.work("verdicts", (job) => Promise.reject(cases[job.json][0]));
+  const failed = [];
+  worker.on("failed", (_, error) => failed.push(error.name));
+  await until(() => failed.length === 3);
+  assert.deepEqual(failed, ["Retry", "Bury", "DeadLetter"]);
+  for (const [index, id] of ids.entries()) {
+    const { tube, state, failures, error, leftMs } = await queue.peek(id);
+    assert.deepEqual([tube, state, failures, error, leftMs > 60_000], cases[index][1]);
+  }
+});
+
+test("a failed job runs again, and a listener that throws disturbs nothing", async (t) => {
+  const queue = cluster.connect(t);
+  const worker = queue.work("again", (job) => assert.equal(job.attempt, 3));
+  worker.on("failed", () => Promise.reject(new Error("bad listener")));
+  await queue.put("again", { json: 1 });
+  assert.equal((await once(worker, "completed"))[0].attempt, 3);
+  assert.match(queue.logged[1], /bad listener/);
+});
+
+test("a worker runs `concurrency` jobs at once, and its tubes take turns", async (t) => {
+  const queue = cluster.connect(t);
+  for (const tube of ["a", "b"]) await queue.putMany(tube, Array(4).fill({ json: 1 }));
+  const tubes = [];
+  queue.work(["a", "b"], (job) => tubes.push(job.tube) && hang(job), {
+    concurrency: 4,
+    prefetch: 2,
+  });
+  await until(async () => (await queue.stats("b")).reserved === 3);
+  assert.deepEqual(tubes, ["a", "b", "a", "b"]);
+});
+
+test("large jobs keep flowing beyond the node's limit of unconfirmed bytes", async (t) => {
+  const queue = cluster.connect(t);
+  const body = Buffer.alloc(600_000);
+  await Promise.all(Array.from({ length: 6 }, () => queue.put("large", { body })));
+  let started = 0;
+  queue.work("large", (job) => ++started && hang(job), { concurrency: 6 });
+  await until(() => started === 6);
+});
+
+test("a long job is touched, shows its progress, and can be cancelled", async (t) => {
+  const queue = cluster.connect(t, { name: "tester" });
+  const id = await queue.put("long", { json: 1, ttrMs: 3000 });
+  const { job } = await startHanging(queue, "long");
+  job.reportProgress(0.5, "half");
+  await sleep(3500); // longer than the time to run
+  const { progress, worker, failures } = await queue.peek(id);
+  assert.deepEqual([progress, worker, failures], [{ fraction: 0.5, text: "half" }, "tester", 0]);
+  await queue.cancel(id);
+  assert.equal((await queue.wait(id)).outcome, "cancelled");
+  assert.equal(job.signal.reason.reason, "cancelled");
+});
+
+test("a time limit fails the attempt, and frees the slot of a handler that hangs", async (t) => {
+  const queue = cluster.connect(t);
+  await cluster.setPolicy("limit", { max_attempts: 1 });
+  await queue.put("limit", { json: "hang", timeLimitMs: 100 });
+  const next = await queue.put("limit", { json: "return" });
+  const worker = queue.work("limit", (job) => job.json === "hang" && new Promise(() => {}));
+  const failed = new Promise((resolve) => worker.on("failed", (_, error) => resolve(error)));
+  assert.equal((await failed).reason, "timeLimit");
+  assert.equal((await queue.wait(next)).outcome, "done");
+  assert.match(queue.logged.join(), /ignores its signal/);
+});
+
+test("a prefetched job does not start after its time to live", async (t) => {
+  const queue = cluster.connect(t);
+  await queue.put("ttl", { json: 1 });
+  await startHanging(queue, "ttl", { prefetch: 1 });
+  const id = await queue.put("ttl", { json: 2, ttlMs: 300 });
+  assert.equal((await queue.wait(id)).outcome, "expired");
+});
+
+test("successors wait for room, and are put only if the job completes", async (t) => {
+  const queue = cluster.connect(t);
+  await cluster.setPolicy("second", { max_jobs: 1 });
+  const blocker = await queue.put("second", { json: "blocker" });
+  const attempts = [];
+  queue.work("first", (job) => {
+    attempts.push(job.attempt);
+    job.addSuccessor("second", { json: job.attempt });
+    if (job.attempt === 1) throw new Error("not yet");
+  });
+  const id = await queue.put("first", { json: 1 });
+  await until(() => attempts.length === 2);
+  await assert.rejects(queue.wait(id, { timeoutMs: 200 }), { name: "TimedOut" });
+  await queue.cancel(blocker);
+  await queue.wait(id);
+  assert.deepEqual([(await queue.peek(id + 1)).json, attempts], [2, [1, 2]]);
+});
+
+test("a result that is too large does not prevent the successors", async (t) => {
+  const queue = cluster.connect(t);
+  queue.work("result", (job) => {
+    job.addSuccessor("next", { json: 1 });
+    return "x".repeat(1.5e6);
+  });
+  const { outcome } = await queue.wait(await queue.put("result", { json: 1 }));
+  assert.deepEqual([outcome, (await queue.stats("next")).ready], ["done", 1]);
+});
+
+test("a step without room in the worker's own tube is postponed without a failure", async (t) => {
+  const queue = cluster.connect(t);
+  await cluster.setPolicy("own", { max_jobs: 2 });
+  const id = await queue.put("own", { json: 1 });
+  await queue.put("own", { json: 2, delayMs: 600_000 });
+  const worker = queue.work("own", (job) => {
+    for (const json of [3, 4]) job.addSuccessor("own", { json });
+  });
+  assert.equal((await once(worker, "failed"))[1].name, "TubeFull");
+  assert.equal((await queue.peek(id)).failures, 0);
+});
+
+test("stop releases prefetched jobs at once, and running jobs after the grace period", async (t) => {
+  const queue = cluster.connect(t);
+  const ids = await queue.putMany("stop", [{ json: 1 }, { json: 2 }, { json: 3 }]);
+  const { worker, job } = await startHanging(queue, "stop", { prefetch: 2 });
+  const stopped = worker.stop({ graceMs: Infinity });
+  await until(async () => (await queue.stats("stop")).ready === 2);
+  assert.equal(job.signal.aborted, false);
+  await Promise.all([worker.stop({ graceMs: 10 }), stopped, worker.done]);
+  assert.equal(job.signal.reason.reason, "stopped");
+  for (const id of ids) {
+    const { state, failures } = await queue.peek(id);
+    assert.deepEqual([state, failures], ["ready", 0]);
+  }
+  assert.deepEqual(queue.logged, []);
+});
+
+test("a crash fails the running job, but neither finished nor prefetched jobs", async (t) => {
+  const queue = cluster.connect(t);
+  const ids = await queue.putMany("crash", [{ json: 0 }, { json: 1 }, { json: 0 }]);
+  const program = startProgram(
+    t,
+    `import { Client } from "raftd";
+     const handler = (job) => { if (job.json) process.kill(process.pid, "SIGKILL"); };
+     new Client("${cluster.url}").work("crash", handler, { prefetch: 2 });`,
+  );
+  assert.equal(await program.status, "SIGKILL");
+  await until(async () => (await queue.stats("crash")).reserved === 0);
+  const jobs = await Promise.all(ids.map((id) => queue.peek(id)));
+  assert.deepEqual(
+    jobs.map((job) => job?.failures),
+    [undefined, 1, 0],
+  );
+});
