@@ -78,8 +78,12 @@ jobs:
   unique-and-delayed-jobs: job-behavior#unique-and-delayed-jobs
   waiting-and-results: job-behavior#waiting-and-results
 
+language-examples:
+  nodejs: node
+
 languages:
   laravel: language-examples#laravel
+  nodejs: node
   pheanstalk: language-examples#pheanstalk
   symfony-messenger: language-examples#symfony-messenger
   typescript-types: language-examples#typescript-types

@@ -54,7 +54,7 @@ def test_guides_are_short():
     words = {page.stem: count_words(page) for page in ROOT.glob("docs/*.md")}
     guides = {name: count for name, count in words.items() if name not in others}
     assert [name for name, count in guides.items() if count > 1_200] == []
-    assert sum(guides.values()) <= 17_000
+    assert sum(guides.values()) <= 19_000
 
 
 def test_readme_and_pages_for_maintainers_are_short():

@@ -20,6 +20,7 @@ _BENCHMARK = Step(skip="it takes minutes; tests/bench runs shorter benchmarks")
 _FAILURE = Step(skip="it needs a seed that fails")
 _PROXY = Step(skip="it changes the system; tests/languages runs HAProxy with this file")
 _LANGUAGES = Step(skip="tests/languages runs it")
+_NODE_JS = Step(skip="the tests in clients/node pack the package and follow the guide")
 _FILE = {"FILE": "cluster.yaml"}
 _INSTALLED_FILE = {"/etc/raftd/raftd.yaml": "cluster.yaml"}
 _CRITICAL = {"raftd": "exits_with 2 raftd"}
@@ -41,6 +42,7 @@ STEPS: dict[str, dict[str, Step]] = {
         "pip install": _INSTALL,
         "pytest": _TESTS,
         "ruff": _TESTS,
+        "npm": _TESTS,
         ".ci/run": _TESTS,
     },
     "docs/autoscaling.md": {"curl --fail": Step(before="start_node", replace={"curl": "! curl"})},
@@ -174,6 +176,7 @@ STEPS: dict[str, dict[str, Step]] = {
             "raftd user add mover"
         ),
     },
+    "docs/node.md": dict.fromkeys(("(cd", "npm", "raftd"), _NODE_JS),
     "docs/operations.md": {
         "raftd serve --config cluster.yaml 2>": Step(before="save_files operations"),
         "NODE=": Step(after="retry is_ready localhost:11303"),

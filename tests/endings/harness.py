@@ -22,7 +22,7 @@ from raftd.wire import client as w
 from tests import forks
 from tests.client.harness import url
 from tests.frameworks.harness import kill
-from tests.languages.harness import find_block
+from tests.languages.harness import HTTP_WORKER
 
 WAIT_S = 120
 #: Seconds for which a blocked queue must stay blocked. Celery can delay an acknowledgement by two.
@@ -198,7 +198,7 @@ class Cell:
             words = self._worker.command.split()
             return self._fork(*(word.format(tube=self._tube, programs=_PROGRAMS) for word in words))
         handler = (_PROGRAMS / "handle.mjs").read_text()
-        source = re.sub(r"(?ms)^async function handle.*?^}", "", find_block("// worker.mjs"))
+        source = re.sub(r"(?ms)^async function handle.*?^}", "", HTTP_WORKER)
         return subprocess.Popen(
             [
                 "node",

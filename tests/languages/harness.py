@@ -29,6 +29,7 @@ from tests.processes.secure import SecureCluster
 HERE = Path(__file__).parent
 PAGES = ("docs/languages.md", "docs/reference/language-examples.md")
 GUIDE = "\n".join((ROOT / page).read_text() for page in PAGES)
+HTTP_WORKER = (HERE / "worker.mjs").read_text()
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin"
 HOSTS = {1: "a", 2: "b", 3: "c"}
 #: The proxy has these servers for each node, and checks each of them at different times.

@@ -1,4 +1,4 @@
-"""The proxy and the workers of the guide, on a cluster with TLS and users."""
+"""The proxy, the workers of the guide and an HTTP worker, on a cluster with TLS and users."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from tests.frameworks.harness import WAIT_S
 from tests.languages.harness import (
     HERE,
     HOSTS,
+    HTTP_WORKER,
     Deployment,
     fetch_status,
     find_block,
@@ -47,7 +48,8 @@ PHP = {
 def shared(tmp_path_factory):
     with ExitStack() as stack:
         site = Deployment(tmp_path_factory.mktemp("languages"), stack)
-        for name in ("worker.mjs", "put.php", "worker.php"):
+        site.save("worker.mjs", HTTP_WORKER)
+        for name in ("put.php", "worker.php"):
             site.save(name, find_block(f"// {name}"))
         site.save(".env", find_block("MESSENGER_TRANSPORT_DSN"))
         site.save("queue.php", f"<?php return [{find_block('retry_after')}];")
@@ -249,20 +251,9 @@ ERRORS = {
 }
 
 
-def test_node_worker_runs_the_handler_of_the_guide(site):
-    require("node")
-    source = find_block("// worker.mjs").replace("shop.orders", "shop.guide")
-    handler = find_block("JSON.parse(job.body);")
-    site.save("guide.mjs", re.sub(r"(?ms)^async function handle.*?^}\n", handler, source))
-    site.queue.set_policy("shop.guide", {"retain_s": 600})
-    id = site.queue.put("shop.guide", json={"order": 18})
-    with site.start("exec node guide.mjs", RAFTD_HTTP=f"https://{site.find_address(1, 'http')}"):
-        assert site.queue.wait(id, WAIT_S).text == "shipped order 18"
-
-
 def test_node_worker_survives_any_outcome_of_its_handler(site):
     require("node")
-    source = find_block("// worker.mjs").replace("shop.orders", "shop.outcomes")
+    source = HTTP_WORKER.replace("shop.orders", "shop.outcomes")
     site.save("any.mjs", re.sub(r"(?ms)^async function handle.*?^}\n", EVALUATING_HANDLER, source))
     queue = site.queue
     queue.set_policy("shop.outcomes", {"retain_s": 600, "max_attempts": 1})
@@ -281,7 +272,7 @@ def test_worker_survives_a_rejected_reserve(site, program):
     require_php("Pheanstalk") if program.startswith("php") else require("node")
     site.use_proxy()
     command, name = program.split()
-    site.save(f"other-{name}", find_block(f"// {name}").replace("shop.", "other."))
+    site.save(f"other-{name}", (site.directory / name).read_text().replace("shop.", "other."))
     proxy = f"http://127.0.0.1:{site.http_port}"
     with site.start(f"exec {command} other-{name}", RAFTD_HTTP=proxy, RAFTD_URL="") as worker:
 

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from tests.languages.harness import HERE, find_block, find_commands, require
+from tests.languages.harness import HERE, find_commands, require
 from tests.processes.harness import ProcessCluster
 from tests.web.harness import create_listener
 
@@ -32,7 +32,7 @@ def test_worker_and_requests_match_the_generated_types(tmp_path):
     if not (HERE / "node_modules").exists():
         pytest.skip("needs npm ci --prefix tests/languages")
     (tmp_path / "node_modules").symlink_to(HERE / "node_modules")
-    (tmp_path / "worker.mjs").write_text(find_block("// worker.mjs"))
+    shutil.copy(HERE / "worker.mjs", tmp_path)
     shutil.copy(HERE / "requests.ts", tmp_path)
 
     def run(command):
@@ -42,9 +42,10 @@ def test_worker_and_requests_match_the_generated_types(tmp_path):
         )
         assert result.returncode == 0, (result.stdout + result.stderr).decode()
 
-    download, generate, check = find_commands("curl", "npx")
+    download, generate = find_commands("curl", "npx")
     with ProcessCluster(tmp_path, 1) as cluster:
         cluster.leader()
         run(download.replace("11303", str(cluster.addresses[1]["http"])))
     run(generate)
-    run(f"{check} requests.ts")
+    options = "--noEmit --strict --checkJs --skipLibCheck --lib es2022 --module nodenext"
+    run(f"npx tsc {options} worker.mjs requests.ts")

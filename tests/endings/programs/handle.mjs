@@ -1,4 +1,4 @@
-// The replacement for the function `handle` of the worker in docs/reference/language-examples.md.
+// The replacement for the function `handle` of the HTTP worker in tests/languages/worker.mjs.
 import { appendFileSync } from "node:fs";
 
 async function handle(job, signal) {

@@ -1,4 +1,4 @@
-"""The sender for the Node.js worker of the manual, whose handler is in `handle.mjs`."""
+"""The sender for the HTTP worker in Node.js, whose handler is in `handle.mjs`."""
 
 from tests.endings.programs.common import LIMIT_S, put
 
