@@ -1,0 +1,48 @@
+"""The Python client in the conformance suite. `raftd work` runs `handle`."""
+
+import asyncio
+import os
+import signal
+import sys
+
+from raftd.client import Client, RaftdError, Successor
+from raftd.work import Bury, DeadLetter, Retry, Snooze
+
+
+async def handle(job):
+    print(f"start {job.id} {job.attempts + 1}", flush=True)
+    action, _, argument = job.text.partition(" ")
+    match action:
+        case "fail":
+            raise ValueError(argument)
+        case "retry":
+            raise Retry(600, argument)
+        case "snooze":
+            raise Snooze(600)
+        case "bury":
+            raise Bury(argument)
+        case "dead-letter":
+            raise DeadLetter(argument)
+        case "crash":
+            os.kill(os.getpid(), signal.SIGKILL)
+        case "step":
+            await job.delete(put=[Successor(argument, "return")])
+        case "hang":
+            try:
+                await asyncio.Event().wait()
+            finally:
+                print(f"stop {job.id}", flush=True)
+    return argument
+
+
+def put(tube, count):
+    with Client(timeout=60) as queue:
+        for number in range(int(count)):
+            try:
+                print(f"put {queue.put(tube, f'return {number}')}", flush=True)
+            except RaftdError as error:
+                print(f"error {type(error).__name__}", flush=True)
+
+
+if __name__ == "__main__":
+    put(*sys.argv[1:])
