@@ -42,7 +42,6 @@ STEPS: dict[str, dict[str, Step]] = {
         "pip install": _INSTALL,
         "pytest": _TESTS,
         "ruff": _TESTS,
-        "npm": _TESTS,
         ".ci/run": _TESTS,
     },
     "docs/autoscaling.md": {"curl --fail": Step(before="start_node", replace={"curl": "! curl"})},
