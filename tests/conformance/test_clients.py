@@ -94,7 +94,7 @@ def case(request, site):
     if request.param == "node":
         require("node")
         if not (ROOT / "clients/node/dist").exists():
-            pytest.skip("needs npm ci --prefix clients/node")
+            pytest.skip("needs `npm ci && npm run build` in clients/node")
     for node in HOSTS.keys() - site.cluster.running.keys():
         site.cluster.start(node)
     site.cluster.wait_for_followers()
