@@ -79,10 +79,9 @@ def require_php(*libraries):
 
 
 def start_node_worker(site, first=1, **environment):
-    (command,) = (line for line in find_commands("RAFTD_HTTP=") if line.endswith(".mjs"))
-    for host, node in zip("abc", sorted(HOSTS, key=lambda node: node != first), strict=True):
-        command = command.replace(f"//{host}:11303", f"//{site.find_address(node, 'http')}")
-    return site.start(f"exec env {command}", **environment)
+    nodes = sorted(HOSTS, key=lambda node: node != first)
+    addresses = ",".join(f"https://{site.find_address(node, 'http')}" for node in nodes)
+    return site.start("exec node worker.mjs", RAFTD_HTTP=addresses, **environment)
 
 
 def put_order(site, order, seconds=0, **options):
