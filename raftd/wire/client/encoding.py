@@ -186,6 +186,8 @@ def decode_request(body: bytes) -> Request | LegacyRequest | Unknown:
 class _Head(msgspec.Struct, array_like=True):
     """The first fields of any request."""
 
+    since = 11
+
     tag: int
     id: int
 

@@ -15,12 +15,16 @@ from raftd.schema import operations
 
 _REPORTS = (operations.Fail, operations.Bury, operations.DeadLetter, operations.ReportProgress)
 _FIELD_COUNTS = {kind.__struct_config__.tag: len(kind.__struct_fields__) for kind in _REPORTS}
+#: No valid report is larger. Splitting a large frame into fields would use much memory.
+_MAX_REPORT_BYTES = 64 << 10
 #: The size in bytes of a MessagePack string's header, by its first byte.
 _HEADER_BYTES = {**dict.fromkeys(range(0xA0, 0xC0), 1), 0xD9: 2, 0xDA: 3, 0xDB: 5}
 
 
 class _Envelope(msgspec.Struct, array_like=True):
     """An `OperationRequest` whose operation is not decoded."""
+
+    since = 11
 
     tag: int
     id: int
@@ -31,6 +35,8 @@ class _Envelope(msgspec.Struct, array_like=True):
 
 def repair_report(body: bytes) -> bytes | None:
     """Return the request with U+FFFD for invalid text, or None if it is not a worker's report."""
+    if len(body) > _MAX_REPORT_BYTES:
+        return None
     try:
         request = msgspec.msgpack.decode(body, type=_Envelope)
         count = _FIELD_COUNTS[msgspec.msgpack.decode(request.what[0], type=int)]
