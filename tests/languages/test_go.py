@@ -34,7 +34,7 @@ def site(tmp_path):
 
 def test_worker_fails_touches_cancels_survives_its_node_and_stops(site):
     queue, leader = site.queue, site.cluster.leader()
-    (command,) = (line for line in find_commands("RAFTD_HTTP=") if line.endswith("./worker"))
+    (command,) = find_commands("RAFTD_HTTP=")
     for host, node in zip("abc", sorted(HOSTS, key=lambda node: node != leader), strict=True):
         command = command.replace(f"//{host}:11303", f"//{site.find_address(node, 'http')}")
 
