@@ -63,7 +63,7 @@ export function startProgram(t, args, options) {
   return child;
 }
 
-async function findFreePorts(count) {
+export async function findFreePorts(count) {
   const servers = Array.from({ length: count }, () => net.createServer().listen(0, "127.0.0.1"));
   await Promise.all(servers.map((server) => once(server, "listening")));
   const ports = servers.map((server) => server.address().port);
