@@ -79,15 +79,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is low on disk space"
           description: >-
-            Puts are rejected unless a majority of nodes have enough space
-            (see `raftd docs sizing disk`).
+            Puts are rejected unless a majority of nodes have enough space. Free up or add disk
+            space. Deleting jobs does not help if the node has logged that its disk is too small
+            (see `raftd docs limits low-disk-space`).
       - alert: RaftdDiskFillsUp
         expr: predict_linear(raftd_disk_free_bytes[1h], 6 * 3600) < 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within six hours"
-          description: "Delete jobs or free disk space (see `raftd docs sizing disk`)."
+          description: >-
+            Free up or add disk space, or delete jobs if the queue is growing
+            (see `raftd docs sizing disk`).
       - alert: RaftdEarlyEvictions
         # A restarted node counts old evictions again, so only a new maximum is an increase.
         expr: >-
@@ -160,8 +163,8 @@ groups:
         annotations:
           summary: "Puts are rejected for lack of disk space or memory"
           description: >-
-            Workers are not affected. `raftd status` shows the cause. Delete jobs, or add disk space
-            or memory.
+            Workers are not affected. `raftd status` shows the cause. Add disk space or memory, or
+            delete jobs unless it reports a lack of space even for an empty queue.
       - alert: RaftdBackupTooOld
         expr: >-
           time() - max by (job, cluster) (max_over_time(raftd_last_backup_timestamp_seconds[26h]))
@@ -283,7 +286,9 @@ groups:
           summary: >-
             5% of the jobs in tube {{ $labels.tube }} wait for at least
             {{ $value | humanizeDuration }}
-          description: "Add workers, or check whether their running time has increased."
+          description: >-
+            Add workers, or check whether the jobs run longer. If the wait is intended, for example
+            because of the tube's rate limit, set its max_wait_s.
       - alert: RaftdDeadLetters
         # The median ignores a restarted node, whose counter rises while it replays its log.
         expr: >-
