@@ -7,6 +7,7 @@ the node id (`URI:raftd://CLUSTER/node/ID`). Host names are not checked.
 from __future__ import annotations
 
 import os
+import shlex
 import ssl
 import tempfile
 from collections.abc import Callable, Iterator
@@ -343,8 +344,20 @@ def _read_protected_key(path: str) -> PrivateKeyTypes:
     key, status = read_private_key(path), os.stat(path)
     # As in PostgreSQL, root can share a key with a group. Kubernetes mounts secrets this way.
     if status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
-        raise ConfigError(f"{path}: other users can read or write this key: run chmod 600 {path}")
+        command = _format_protection(shlex.quote(path), status)
+        raise ConfigError(f"{path}: other users can read or write this key: run {command}")
     return key
+
+
+def _format_protection(path: str, status: os.stat_result) -> str:
+    """Return the shell command that protects a key, and keeps it readable for the node."""
+    user = os.geteuid() if hasattr(os, "geteuid") else 0
+    is_shared_by_root = status.st_uid == 0 and status.st_gid != 0
+    if is_shared_by_root and (user == 0 or status.st_gid in (os.getegid(), *os.getgroups())):
+        return f"chmod 640 {path}"
+    if user in (0, status.st_uid):
+        return f"chmod 600 {path}"
+    return f"chown {user} {path} && chmod 600 {path}"
 
 
 def find_uris(certificate: x509.Certificate) -> list[str]:
