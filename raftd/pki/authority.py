@@ -40,6 +40,8 @@ _CLOCK_TOLERANCE = timedelta(hours=1)
 #: Lifetime of revocation lists. If a list has expired, all certificates are rejected.
 _CRL_VALIDITY = timedelta(days=10 * 365)
 _CURVE = ec.SECP256R1()
+#: The remedy for an authority that expires.
+REPLACE_AUTHORITY = "replace the authority (see `raftd docs access replace`)"
 
 
 class CertifiedKey(NamedTuple):
@@ -159,8 +161,7 @@ def _sign(
     now, expires = datetime.now(UTC), authority.certificate.not_valid_after_utc
     if expires <= now:
         raise RaftdError(
-            f"the CA certificate expired at {expires:%Y-%m-%d %H:%M} UTC: create a new one "
-            "(see `raftd docs security renew`)"
+            f"the CA certificate expired at {expires:%Y-%m-%d %H:%M} UTC: {REPLACE_AUTHORITY}"
         )
     end = min(now + timedelta(days=days), expires)
     builder = (

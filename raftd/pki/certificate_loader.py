@@ -24,6 +24,7 @@ from twisted.logger import Logger
 from raftd.config import Tls
 from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
+from raftd.pki.authority import REPLACE_AUTHORITY
 from raftd.pki.handshake import (
     EXPIRED,
     REVOKED,
@@ -74,6 +75,8 @@ class Certificates:
     expires: datetime
     #: The path of the file that expires first.
     expires_first: str
+    #: Whether that file is the authority's, which `raftd tls renew` cannot extend.
+    is_authority_first: bool
     #: Whether this node's certificate or its authority is revoked. Other nodes then refuse it.
     is_revoked: bool
     #: The names of the authorities whose certificates are refused for lack of a revocation list.
@@ -113,10 +116,12 @@ class Certificates:
                 "(see `raftd docs security renew`)"
             )
         else:
+            renew = "renew it (see `raftd docs security renew`)"
             self._log.warn(
-                "{file} expires at {expires}; renew it (see `raftd docs security renew`)",
+                "{file} expires at {expires}; {remedy}",
                 file=self.expires_first,
                 expires=f"{self.expires:%Y-%m-%d %H:%M} UTC",
+                remedy=REPLACE_AUTHORITY if self.is_authority_first else renew,
             )
 
     @property
@@ -291,7 +296,10 @@ class Certificates:
         self._create_context = context
         self._revocations, self.is_revoked = revocations, is_revoked
         self.authorities_without_list = unlisted
-        self.expires, self.expires_first = min(expirations)
+        self.expires, path = min(expirations)
+        # A certificate that was renewed near the end of its authority expires together with it.
+        self.is_authority_first = (self.expires, files.ca) in expirations
+        self.expires_first = files.ca if self.is_authority_first else path
 
     def _admit(self, transport: Any, certificate: x509.Certificate, chain: Chain) -> str:
         """Track a connection whose certificate OpenSSL has accepted, or return why it is refused.

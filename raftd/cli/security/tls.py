@@ -355,7 +355,8 @@ def check(config: str, warn: int) -> None:
         days = (certificates.expires - datetime.now(UTC)).days
         text = f"node {node}: valid until {certificates.expires:%Y-%m-%d %H:%M} UTC"
         if days < warn:
-            text += f" (expires in {days} days): renew {certificates.expires_first}"
+            remedy = _find_remedy(certificates, certificates.expires_first)
+            text += f" (expires in {days} days): {remedy}"
             is_ok = False
         click.echo(text)
     for node, peer in combinations(usable, 2):
@@ -389,11 +390,19 @@ def _check_usable(certificates: Certificates, files: Tls) -> None:
         raise ConfigError(f"{files.certificate} is revoked: renew it")
     if certificates.remaining_s < 0:
         expired = f"{certificates.expires:%Y-%m-%d %H:%M} UTC"
-        raise ConfigError(f"{certificates.expires_first} expired at {expired}: renew it")
+        remedy = _find_remedy(certificates, "it")
+        raise ConfigError(f"{certificates.expires_first} expired at {expired}: {remedy}")
     if problem := certificates.find_problem(certificates):
         raise ConfigError(f"nodes refuse {files.certificate}: {problem}")
     if names := "; ".join(certificates.authorities_without_list):
         raise ConfigError(f"{files.crl} needs a revocation list from each authority: add {names}")
+
+
+def _find_remedy(certificates: Certificates, name: str) -> str:
+    """Return the remedy for the file that expires first, which the text calls `name`."""
+    from raftd.pki.authority import REPLACE_AUTHORITY
+
+    return REPLACE_AUTHORITY if certificates.is_authority_first else f"renew {name}"
 
 
 def _find_directory(directory: Path | None, config: str) -> Path:

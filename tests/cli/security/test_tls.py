@@ -331,6 +331,14 @@ def test_certificates_expire_no_later_than_their_authority(directory):
     assert read_certificates(directory / "tls/node-1.pem") == [node]
 
 
+def test_check_does_not_advise_a_renewal_that_the_authority_would_cut_short(directory):
+    run_tls("init -c c.yaml")
+    (directory / "c.yaml").write_text(CONFIG + TLS)
+    save(directory / "tls", "ca", new_authority("demo", 5))
+    run_tls("renew -c c.yaml")
+    assert run_tls("check -c c.yaml").output.count("4 days): replace the authority") == 2
+
+
 def test_check_names_the_file_that_expires_first(directory):
     run_tls("init -c c.yaml")
     (directory / "c.yaml").write_text(CONFIG + TLS)
