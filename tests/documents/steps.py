@@ -292,6 +292,8 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "raftd tls init --config cluster.yaml --directory rescue": _REGAIN,
         **dict.fromkeys(("raftd user list", "raftd token create operator", "URL="), _REGAIN),
+        **dict.fromkeys(("raftd token revoke", "raftd tls revoke", "rm -f"), _REGAIN),
+        "raftd tls client operator": _REGAIN,
         **dict.fromkeys(("raftd backup rescue", "mv data/1", "raftd restore rescue"), _REGAIN),
     },
     "docs/reference/cluster-behavior.md": {

@@ -48,7 +48,7 @@ class LockedCluster(LocalCluster):
         wait_for(lambda: run(*init).returncode == 0, description="the feature level for users")
         for command in ("user add mailer", "grant mailer put *", "token create mailer --out mail"):
             raftd(*command.split(), "--url", self.url("lost"))
-        os.unlink("lost")
+        os.rename("lost", "found-by-a-stranger")
         with Client(self.url("mail"), timeout=30) as client:
             self.ids = client.put_many("mail", BODIES)
 
@@ -83,6 +83,7 @@ class LockedCluster(LocalCluster):
             with Client(self.url("operator.token", node), timeout=30) as client:
                 assert [client.peek(id).text for id in self.ids] == BODIES
         raftd("user", "add", "second", "--url", self.url("operator.token"))
+        assert run("user", "whoami", "--url", self.url("found-by-a-stranger")).returncode == 1
 
 
 def raftd(*arguments: str) -> str:
@@ -114,15 +115,20 @@ def test_node_certificate_restores_access(tmp_path):
     cluster = LockedCluster(tmp_path)
     tls = read_tls_settings(raftd("tls", "init", "--config", "cluster.yaml"))
     cluster.config.write_text(cluster.config.read_text() + yaml.safe_dump({"tls": tls}))
-    raftd("tls", "client", "mailer", "--config", "cluster.yaml")
-    cluster.tls = TlsFiles("tls/ca.pem", "tls/mailer.pem", "tls/mailer.key")
-    cluster.parameters = "ca=tls/ca.pem&certificate=tls/mailer.pem&key=tls/mailer.key&"
-    for name in ("ca.key", "operator.key"):
-        os.unlink(f"tls/{name}")
+    cluster.tls = TlsFiles("tls/ca.pem", "tls/operator.pem", "tls/operator.key")
+    cluster.parameters = "ca=tls/ca.pem&certificate=tls/operator.pem&key=tls/operator.key&"
     with cluster:
         cluster.lock_out()
+        shutil.copy("tls/operator.pem", "lost.pem")
+        os.rename("tls/operator.key", "lost.key")
+        os.rename("tls/ca.key", "ca.key")  # a node does not have it
         assert "operator" in cluster.run_documented("With TLS")
+        os.rename("ca.key", "tls/ca.key")
+        cluster.run_documented("With TLS", block=1)
         cluster.check_access_and_jobs()
+        for node in cluster.nodes:
+            url = f"raftds://{cluster.host(node)}?ca=tls/ca.pem&certificate=lost.pem&key=lost.key"
+            wait_for(lambda url=url: "revoked" in run("user", "whoami", "--url", url).stderr)
 
 
 def test_temporary_certificate_on_one_node_restores_access(cluster):

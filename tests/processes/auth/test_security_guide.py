@@ -27,29 +27,18 @@ from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire.client import WhoAmIRequest
 from tests import forks
 from tests.paths import ROOT
+from tests.processes.auth.instructions import (
+    GUIDE,
+    INSTRUCTION,
+    fill_in,
+    find_commands_for_new_keys,
+    find_steps,
+    find_task,
+)
 
 pytestmark = pytest.mark.load
 
-PAGES = ("docs/security.md", "docs/reference/access.md")
-GUIDE = "".join((ROOT / page).read_text() for page in PAGES)
-#: A block of commands, a command with its output or in a sentence, or an instruction to copy files.
-INSTRUCTION = re.compile(
-    r"```sh\n(?P<block>.*?)```|```console\s+\$ (?P<shown>[^\n]+)[^$]*?```"
-    r"|`(?P<command>raftd [^`]+)`"
-    r"|Copy (?P<files>`.*?)\s+to\s+(?P<target>node N|all nodes|each client|the client)",
-    re.DOTALL,
-)
 CLIENTS = ("operator", "shop")
-
-
-def find_steps(title):
-    """Return the numbered steps of a section."""
-    section = GUIDE.split(f"\n## {title}\n")[1].split("\n## ")[0]
-    return re.findall(r"(?m)^\d\. (.*\n(?:(?:   .*)?\n)*)", section)
-
-
-def find_task(task):
-    return re.search(rf"(?m)^\| {task}[^|]*\| (.*) \|$", GUIDE)[1]
 
 
 class Site(LocalCluster):
@@ -152,10 +141,6 @@ class Site(LocalCluster):
             assert refusal.type is not NodeNotListening
 
 
-def fill_in(text, name):
-    return re.sub(r"\b(N|NAME)\b", str(name), text)
-
-
 @pytest.fixture
 def site(tmp_path):
     site = Site(tmp_path)
@@ -207,12 +192,12 @@ def test_replace_another_authority(site):
     trust, issue, distrust = find_steps("Replace the authority")
     site.follow(trust)
     site.reload_and_connect()
-    site.run("rm tls/node-* tls/operator.* tls/shop.*")
-    create = re.search(r"create each\s+client's files with (`.*?`)", GUIDE)[1]
+    delete, create = find_commands_for_new_keys()
+    site.run(delete)
     commands, copies = issue.split("Copy", 1)
     site.follow(commands)
     for name in CLIENTS:
-        site.follow(create, client=name)
+        site.run(fill_in(create, name))
         site.copy(["NAME.key"], name)
     site.follow(f"Copy{copies}")
     site.reload_and_connect()
