@@ -62,7 +62,8 @@ class OperatedCluster:
         self.directory = directory
         self.data = directory / "data"
         self.nodes = {node: choose_address() for node in range(1, count + 1)}
-        self.settings = {"cluster": "demo", "data": "data", "tls": TLS, **settings}
+        tls = {**TLS, "crl": "tls/crl.pem"}
+        self.settings = {"cluster": "demo", "data": "data", "tls": tls, **settings}
         self.running: dict[int, forks.ForkedProcess] = {}
         #: The bodies of the jobs that the cluster must have, by id.
         self.jobs: dict[int, bytes] = {}

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import os
-import pwd
 import re
 import shutil
 import socket
 import subprocess
 import sys
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
 
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import wait_for
-from tests.cli.harness import RAFTD
 from tests.paths import ROOT
 from tests.recipes.operated_cluster import (
     AUTOMATIC,
@@ -25,6 +21,7 @@ from tests.recipes.operated_cluster import (
     each_membership,
     quote,
 )
+from tests.recipes.service_cluster import USER, run_service
 from tests.released.versions import RELEASED, extract_source
 
 pytestmark = pytest.mark.load
@@ -32,9 +29,6 @@ pytestmark = pytest.mark.load
 BACKUP = "raftd backup jobs.raftd --config cluster.yaml"
 RESTORE = "raftd restore jobs.raftd --config cluster.yaml --node 1"
 MAIN = "from raftd.cli.main import main; main(prog_name='raftd')"
-#: The stand-in for the user `raftd`, and the arguments that run a process as that user.
-USER = pwd.getpwnam("nobody")
-AS_USER = {"user": USER.pw_uid, "group": USER.pw_gid, "extra_groups": []}
 
 
 @each_membership
@@ -101,34 +95,10 @@ def test_stopped_leader_is_backed_up_if_all_nodes_are_low_on_space(tmp_path):
             assert other.read_jobs(1) == cluster.jobs
 
 
-class ServiceCluster(OperatedCluster):
-    """A node that runs as an unprivileged user, like that of the systemd example."""
-
-    def spawn(self, name, command, **placeholders):
-        with (self.directory / f"{name}.log").open("w") as log:
-            arguments = [*RAFTD, *self.split(command, **placeholders)[1:]]
-            return subprocess.Popen(
-                arguments, stdout=log, stderr=log, cwd=self.directory, **AS_USER
-            )
-
-
 @pytest.fixture
 def service():
-    try:
-        subprocess.run([*RAFTD, "--version"], check=True, **AS_USER)
-    except (PermissionError, subprocess.CalledProcessError):
-        pytest.skip("needs root, and an installation that other users can read")
-    with TemporaryDirectory() as name:  # other users cannot enter `tmp_path`
-        directory = Path(name)
-        cluster = ServiceCluster(directory, 1, **AUTOMATIC)
-        quote("deployment", "chown -R root:raftd /etc/raftd && chmod -R u=rwX,g=rX,o= /etc/raftd")
-        subprocess.run(["chown", "-R", f"root:{USER.pw_gid}", directory], check=True)
-        subprocess.run(["chmod", "-R", "u=rwX,g=rX,o=", directory], check=True)
-        for path in (cluster.data, directory / "backups"):  # as `StateDirectory=` does
-            path.mkdir(0o700)
-            os.chown(path, USER.pw_uid, USER.pw_gid)
-        with cluster:
-            yield cluster
+    with run_service() as cluster:
+        yield cluster
 
 
 def test_service_starts_after_root_has_restored_or_recovered(service):
