@@ -16,6 +16,7 @@ import {
 } from "./errors.js";
 import { Job, type JobContext } from "./job.js";
 import { asError, describe, toOutcome, toResult } from "./outcomes.js";
+import { Verdict } from "./verdicts.js";
 
 /** The time that a handler has to end after its signal, before it loses its slot. */
 const ABORT_TIMEOUT_MS = 5000;
@@ -27,6 +28,7 @@ const MAX_ROOM_DELAY_MS = 1000;
 export interface AttemptHost {
   readonly subscription: Subscription;
   readonly tubes: readonly string[];
+  startSoon(start: () => void): void;
   handler(job: Job): unknown;
   completed(job: Job, result: unknown): void;
   failed(job: Job, error: Error): void;
@@ -41,7 +43,7 @@ export class Attempt implements JobContext {
   readonly done: Promise<void>;
   readonly #job: Job;
   readonly #successors: Put[] = [];
-  #startedAt = 0;
+  #startedAt = performance.now();
   #aborted: JobAborted | undefined;
   /** Stops waiting for the handler. Undefined once the handler has ended. */
   #end: ((ending: Ending) => void) | undefined;
@@ -96,17 +98,18 @@ export class Attempt implements JobContext {
   #callHandler(): Promise<Ending> {
     return new Promise((end) => {
       this.#end = end;
-      // The handler starts in a microtask, after the driver has sent the outcomes of earlier jobs.
-      // If it crashes the process, the cluster then blames this job.
-      Promise.resolve()
-        .then(() => {
-          this.#startedAt = performance.now();
-          return this.host.handler(this.#job);
-        })
-        .then(
-          (value) => end({ value }),
-          (thrown) => end({ thrown }),
-        );
+      // The handler starts after the driver has sent the outcomes of earlier jobs. If it crashes
+      // the process, the cluster then blames this job.
+      this.host.startSoon(async () => {
+        this.#startedAt = performance.now();
+        try {
+          if (this.#aborted) throw this.#aborted;
+          const value = await this.host.handler(this.#job);
+          end(value instanceof Verdict ? { thrown: value } : { value });
+        } catch (thrown) {
+          end({ thrown });
+        }
+      });
     });
   }
 

@@ -1,3 +1,4 @@
+import { setMaxListeners } from "node:events";
 import { hostname } from "node:os";
 import * as check from "./arguments.js";
 import type { JobInfo, JobResult, Request, TubeStats } from "./core/protocol.js";
@@ -14,6 +15,8 @@ const DEFAULT_URL = "raftd://127.0.0.1:11301";
 const DEFAULT_TIMEOUT_MS = 10_000;
 const END_SESSION_TIMEOUT_MS = 2000;
 const MAX_NAME_LENGTH = 200;
+/** The cluster's limit on the subscriptions of one session. */
+const MAX_WORKERS = 16;
 
 /** The part of `console`, pino or winston that the client uses. */
 export interface Logger {
@@ -77,6 +80,9 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     this.#driver = new Driver(new ClusterUrl(address, options), shortName);
     this.#timeoutMs = check.duration("timeoutMs", timeoutMs, 1);
     this.#logger = options.logger ?? console;
+    if (typeof this.#logger.warn !== "function") {
+      throw check.invalid("logger", "an object with a method warn", this.#logger);
+    }
   }
 
   /** Put a job, and return its ID once a majority of the nodes have stored it. */
@@ -138,6 +144,10 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     options: WorkOptions = {},
   ): Worker<JobFrom<Tubes, Tube>, Result> {
     if (this.#isClosing) throw closedError();
+    if (this.#workers.size >= MAX_WORKERS) {
+      const remedy = "pass several tubes to one worker, or create another client";
+      throw new RangeError(`a client can have at most ${MAX_WORKERS} workers; ${remedy}`);
+    }
     const names = [tubes].flat() as string[];
     const worker = new Worker(this.#driver, this.#logger, names, handler, options);
     this.#workers.add(worker);
@@ -190,6 +200,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     });
     const release = this.#driver.hold();
     this.#calls.set(reply, request.kind === "wait" ? interrupt : undefined);
+    if (signal) setMaxListeners(0, signal); // any number of calls can share a signal
     signal?.addEventListener("abort", interrupt);
 
     const result = await reply;

@@ -15,6 +15,7 @@ export class Driver {
   #timer: NodeJS.Timeout | undefined;
   #isTurnScheduled = false;
   #holds = 0;
+  #sentAt = 0;
 
   constructor(
     private readonly url: ClusterUrl,
@@ -31,6 +32,18 @@ export class Driver {
     return () => {
       if (--this.#holds === 0) this.#timer?.unref();
     };
+  }
+
+  /**
+   * Call `start` from the event loop. If earlier handlers have blocked it, first send their outcomes
+   * and renew the reservations. Otherwise, the blocks of all jobs that start together would add up.
+   */
+  startSoon(start: () => void): void {
+    setImmediate(() => {
+      if (performance.now() - this.#sentAt < TICK_MS) return start();
+      this.#scheduleTurn();
+      this.startSoon(start);
+    });
   }
 
   close(): void {
@@ -56,6 +69,7 @@ export class Driver {
       this.session.clock.advanceTo(performance.now());
       const output = this.session.output();
       if (output.length) this.#socket?.write(output);
+      this.#sentAt = performance.now();
       this.#dropClosedSocket();
       const address = this.#holds ? this.session.link.dial() : undefined;
       if (address) this.#connect(address);

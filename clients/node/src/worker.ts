@@ -1,3 +1,4 @@
+import { AsyncLocalStorage } from "node:async_hooks";
 import { EventEmitter } from "node:events";
 import * as check from "./arguments.js";
 import { Attempt, type AttemptHost } from "./attempt.js";
@@ -47,6 +48,8 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
   readonly #subscription: Subscription;
   readonly #attempts = new Map<Reservation, Attempt>();
   readonly #logger: Logger;
+  /** Runs a function in the context of `work`, instead of that of the call that has connected. */
+  readonly #inOwnContext = AsyncLocalStorage.snapshot();
   #resolveDone = () => {};
   #released: Promise<void> | undefined;
 
@@ -80,6 +83,7 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
     const host: AttemptHost = {
       subscription: this.#subscription,
       tubes,
+      startSoon: (start) => this.#inOwnContext(() => driver.startSoon(start)),
       handler: (job) => handler(job as J),
       completed: (job, result) => this.#notify("completed", [job, result]),
       failed: (job, error) => this.#reportFailure(job, error),
@@ -111,7 +115,6 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
       this.#reportError(new OutcomeUnknown(`job ${id}: ${problem}`));
     }
     this.#attempts.clear();
-    this.#subscription.close();
     this.#resolveDone();
     await this.done;
   }
@@ -156,12 +159,18 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
     const listeners = (this as EventEmitter).rawListeners(event);
     for (const listener of listeners) {
       const call = async () => listener.apply(this, values);
-      call().catch((error) => this.#log(`a "${event}" listener threw ${describe(error).message}`));
+      this.#inOwnContext(call).catch((error) =>
+        this.#log(`a "${event}" listener threw ${describe(error).message}`),
+      );
     }
     return listeners.length > 0;
   }
 
   #log(message: string): void {
-    this.#logger.warn(`raftd: ${message}`);
+    try {
+      this.#logger.warn(`raftd: ${message}`);
+    } catch {
+      console.warn(`raftd: ${message}`);
+    }
   }
 }

@@ -56,3 +56,29 @@ test("a worker reports a revoked right, and continues when it is granted again",
   await cluster.raftd("revoke shop work shop.rights --deny");
   assert.equal((await queue.wait(id)).outcome, "done");
 });
+
+test("an outcome outlasts a refused login, which each worker reports", async (t) => {
+  const [file, spare] = ["first", "second"].map((name) => `${cluster.directory}/${name}.token`);
+  await cluster.raftd(`token create shop first --out ${file}`);
+  await cluster.raftd(`token create shop second --out ${spare}`);
+  const [observer, queue] = [
+    cluster.connect(t),
+    cluster.connect(t, {}, `${cluster.url}&token=${file}`),
+  ];
+  const id = await observer.put("shop.login", { json: 1, ttrMs: 3_600_000 });
+  let isRunning = false;
+  const worker = queue.work("shop.login", async () => {
+    isRunning = true;
+    await once(worker, "error");
+  });
+  await until(() => isRunning);
+  await Promise.all([once(worker, "error"), cluster.raftd("token revoke shop first")]);
+  await assert.rejects(queue.stats("shop.login"), NotAuthorized);
+  await once(
+    queue.work("shop.later", () => {}),
+    "error",
+  );
+  fs.copyFileSync(spare, file);
+  const { outcome, failures } = await observer.wait(id, { timeoutMs: 30_000 });
+  assert.deepEqual([outcome, failures], ["done", 0]);
+});

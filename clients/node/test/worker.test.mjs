@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -226,4 +227,65 @@ test("a crash fails the running job, but neither finished nor prefetched jobs", 
     jobs.map((job) => job?.failures),
     [undefined, 1, 0],
   );
+});
+
+test("handlers that start together and block the event loop keep their jobs", async (t) => {
+  const queue = cluster.connect(t);
+  const ids = await queue.putMany("blocks", Array(8).fill({ json: 1 }), { ttrMs: 3000 });
+  const program = `
+    import { Client } from "raftd";
+    const block = () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 500);
+    new Client().work("blocks", async () => block(await null), { concurrency: 8 });
+  `;
+  startProgram(t, program, { env: { ...process.env, RAFTD_URL: cluster.url } });
+  for (const id of ids) {
+    const { outcome, failures } = await queue.wait(id, { timeoutMs: 30_000 });
+    assert.deepEqual([outcome, failures], ["done", 0]);
+  }
+});
+
+test("a worker that stops during an outage receives no jobs afterwards", async (t) => {
+  const queue = cluster.connect(t);
+  await queue.stats("late");
+  cluster.signal(1, "SIGSTOP");
+  try {
+    const worker = queue.work("late", () => {}, { concurrency: 4 });
+    await sleep(100); // until the subscription has been sent
+    await worker.stop();
+  } finally {
+    cluster.signal(1, "SIGCONT");
+  }
+  await queue.put("late", { json: 1 });
+  await until(async () => (await queue.stats("late")).ready === 1, 10_000);
+  assert.equal((await queue.stats("late")).waiting, 0);
+});
+
+test("handlers and listeners see only the asynchronous context of their worker", async (t) => {
+  const [queue, storage, seen] = [cluster.connect(t), new AsyncLocalStorage(), []];
+  await storage.run("a request", () => queue.putMany("context", [{ json: 1 }, { json: 2 }]));
+  const handler = () => {
+    seen.push(storage.getStore());
+    storage.enterWith("a job");
+  };
+  const worker = storage.run("the worker", () => queue.work("context", handler));
+  worker.on("completed", () => seen.push(storage.getStore()));
+  await until(() => seen.length === 4);
+  assert.deepEqual(seen, Array(4).fill("the worker"));
+});
+
+test("a returned verdict counts, and a logger that throws disturbs nothing", async (t) => {
+  const warn = t.mock.method(console, "warn", () => {});
+  const queue = cluster.connect(t, { logger: { warn: () => assert.fail("no transport") } });
+  const id = await queue.put("verdict", { json: 1 });
+  queue.work("verdict", () => new Bury("no address"));
+  await until(() => warn.mock.callCount());
+  assert.equal((await queue.peek(id)).state, "buried");
+  assert.throws(() => cluster.connect(t, { logger: console.warn }), /a method warn/);
+});
+
+test("a client has as many workers as the cluster allows, and rejects more", async (t) => {
+  const queue = cluster.connect(t);
+  for (let count = 0; count < 16; count++) queue.work("many", () => {});
+  assert.throws(() => queue.work("many", () => {}), /at most 16 workers/);
+  await until(async () => (await queue.stats("many"))?.waiting === 16);
 });

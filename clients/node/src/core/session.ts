@@ -43,7 +43,8 @@ export interface SessionListener {
 interface Call {
   readonly request: Request;
   readonly order: number;
-  readonly deadline: number;
+  /** Undefined for a worker's request, which outlasts any outage. */
+  readonly deadline: number | undefined;
   /** Undefined once the call has been settled or cancelled. */
   done: Callback<unknown> | undefined;
   /** Whether the put was rejected as part of a merged put. */
@@ -87,7 +88,8 @@ export class Session {
   /** The number of draining nodes that were tried since the last successful put. */
   #drainingNodes = 0;
   #repliedAt = 0;
-  #isOutageReported = false;
+  /** The listeners that know of the current outage. */
+  #informed = new WeakSet<SessionListener>();
 
   /** `wake` asks the driver to call `output` soon. */
   constructor(
@@ -112,11 +114,11 @@ export class Session {
   }
 
   /** Queue a request. `done` is called once, unless the returned function cancels the call. */
-  submit<T>(request: Request<T>, done: Callback<T>, timeoutMs = Infinity): () => void {
+  submit<T>(request: Request<T>, done: Callback<T>, timeoutMs?: number): () => void {
     const call: Call = {
       request,
       order: ++this.#lastOrder,
-      deadline: this.clock.awake + timeoutMs,
+      deadline: timeoutMs === undefined ? undefined : this.clock.awake + timeoutMs,
       done: done as Callback<unknown>,
     };
     this.#lanes[request.kind].queue.push(call);
@@ -256,7 +258,7 @@ export class Session {
     const isResumed = hello.session === this.#hello?.session && hello.epoch > 1;
     this.#hello = hello;
     this.#drained = undefined;
-    this.#isOutageReported = false;
+    this.#informed = new WeakSet();
     this.#repliedAt = this.clock.awake;
 
     for (const lane of Object.values(this.#lanes)) {
@@ -282,15 +284,16 @@ export class Session {
 
   #loginRefused(error: RaftdError): void {
     for (const lane of Object.values(this.#lanes)) {
-      for (const call of lane.queue.splice(0)) reject(call, error);
+      for (const call of lane.queue) if (call.deadline !== undefined) reject(call, error);
     }
     this.#reportOutage(error);
   }
 
   #reportOutage(error: RaftdError): void {
-    if (this.#isOutageReported) return;
-    this.#isOutageReported = true;
-    for (const listener of this.listeners) listener.interrupted(error);
+    for (const listener of this.listeners) {
+      if (!this.#informed.has(listener)) listener.interrupted(error);
+      this.#informed.add(listener);
+    }
   }
 
   /** Process timeouts. The driver calls this every `TICK_MS`. */
@@ -303,7 +306,7 @@ export class Session {
     const isCutOff = this.isAttached && clock.awake > this.#repliedAt + CUT_OFF_MS;
     if (isCutOff && link.addressCount > 1)
       link.leave("the node does not answer; it may have no quorum");
-    if (link.failures >= link.addressCount && !this.#isOutageReported) {
+    if (link.failures >= link.addressCount && this.listeners.size) {
       this.#reportOutage(new Unreachable(`no node is reachable; retrying: ${link.problem}`));
     }
     for (const lane of lanes) this.#expire(lane);
@@ -311,7 +314,7 @@ export class Session {
   }
 
   #expire(lane: Lane): void {
-    const hasExpired = (call: Call) => call.done && call.deadline <= this.clock.awake;
+    const hasExpired = (call: Call) => call.done && (call.deadline ?? Infinity) <= this.clock.awake;
     const cause = this.isAttached ? "the node is busy or has no quorum" : this.link.problem;
     for (const call of lane.queue) {
       if (hasExpired(call)) reject(call, new Unreachable(`request timed out: ${cause}`));

@@ -144,10 +144,6 @@ export class Subscription implements SessionListener {
     this.session.wake();
   }
 
-  close(): void {
-    this.session.listeners.delete(this);
-  }
-
   // -- events of the session ----------------------------------------------------------------------
 
   attached(isResumed: boolean): void {
@@ -219,7 +215,13 @@ export class Subscription implements SessionListener {
     if (this.#stream && (isStopping || this.#stream.mustEnd)) this.#unsubscribe(this.#stream);
     else if (this.#stream) this.#sendCredit(this.#stream);
     else if (!isStopping) this.#subscribe();
-    else if (!this.#pendingRequests && !this.#held.size) this.#onStopped?.();
+    else if (!this.#pendingRequests && !this.#held.size) this.#close();
+  }
+
+  /** This can happen after the worker has given up waiting, because a stream could still open. */
+  #close(): void {
+    this.session.listeners.delete(this);
+    this.#onStopped?.();
   }
 
   // -- the stream ---------------------------------------------------------------------------------
