@@ -35,7 +35,7 @@ class WorkOptions(msgspec.Struct, frozen=True):
     `adapts_prefetch`, the limit rises while jobs are short.
     `stop_timeout_s` is the time that a function has to return after a cancellation or a time limit.
     With `is_burst`, the worker exits when no job is ready. A process is replaced after `max_jobs`
-    jobs, or above `max_memory_mib`.
+    jobs, or above `max_memory_mib`. The processes of a burst share the file `burst_journal`.
     """
 
     url: str | None
@@ -51,6 +51,7 @@ class WorkOptions(msgspec.Struct, frozen=True):
     name: str
     max_jobs: int | None
     max_memory_mib: int | None
+    burst_journal: int | None = None
 
 
 def is_async(function: JobFunction) -> bool:

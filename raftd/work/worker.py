@@ -120,6 +120,7 @@ class JobWorker:
 
     def _close(self) -> None:
         """End the session, which releases the unfinished jobs, and log them."""
+        self._lifecycle.source.close()
         replies: list[object] = []
         # Post the reply, so that the outcomes that precede it are logged first.
         start_daemon(lambda: self._control.post(replies.append, self.client._end(keeps_jobs=False)))

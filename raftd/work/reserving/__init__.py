@@ -4,6 +4,7 @@ By default, a worker subscribes to its tubes, and `prefetch.py` decides how many
 prefetched job that does not start soon is handed back, so it never waits behind a slow job for
 long.
 
-With `--burst`, a worker requests jobs one at a time. `burst.py` decides when the burst ends.
+With `--burst`, a worker requests jobs one at a time. `burst.py` decides when the burst ends, and
+`postponed_steps.py` which delayed jobs it awaits.
 `source.py` hands out the jobs of either kind while slots are free.
 """

@@ -18,6 +18,7 @@ from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.rights import read_rights
 from raftd.limits import MAX_GROUPS_LISTED
 from raftd.work.options import log
+from raftd.work.reserving.postponed_steps import PostponedSteps
 
 #: Number of a parent's pending children in one tube that are examined.
 _MAX_CHILDREN = 100
@@ -114,36 +115,6 @@ class DependentJobs:
         return self._client._paginate(partial(job_calls.find, search, body_bytes=0), parent)
 
 
-class PostponedJobs:
-    """The steps that have lacked room. A burst awaits them in rounds, until a round is in vain."""
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._awaited: list[int] = []
-        self._round: set[int] = set()
-        self._next_round: set[int] = set()
-
-    def add(self, id: int) -> None:
-        self._next_round.add(id)
-
-    def find_expected(self) -> str:
-        """Describe a step that is worth waiting for, or return ""."""
-        while self._awaited or self._start_round():
-            id = self._awaited[-1]
-            with suppress(Refused):  # the user may not read the tube
-                job = None if id in self._next_round else self._client.peek(id)
-                if job is not None and job.state == "delayed":
-                    return _describe(job)
-            self._awaited.pop()
-        return ""
-
-    def _start_round(self) -> bool:
-        if self._next_round and self._next_round != self._round:
-            self._round, self._next_round = self._next_round, set()
-            self._awaited = sorted(self._round)
-        return bool(self._awaited)
-
-
 def _describe(job: JobInfo) -> str:
     cause = f"the {job.waits_for} of " if job.waits_for else ""
     return f"{cause}job {job.id} in tube {job.tube}"
@@ -162,6 +133,7 @@ class Burst:
 
     With `trusts_others`, the burst also waits for jobs that depend on other workers.
     `has_predecessors` returns whether the processes that this process replaces still run jobs.
+    `journal` is as in `PostponedSteps`.
     """
 
     def __init__(
@@ -170,13 +142,14 @@ class Burst:
         tubes: Sequence[str],
         trusts_others: bool = True,
         has_predecessors: Callable[[], bool] = lambda: False,
+        journal: int | None = None,
     ) -> None:
         self._client = client
         self._tubes = tubes
         self._has_predecessors = has_predecessors
         self._running: list[Job] = []
         self._dependents = DependentJobs(client, tubes, trusts_others)
-        self._postponed = PostponedJobs(client)
+        self._postponed = PostponedSteps(client, journal)
         self._trusts_others = trusts_others
         self._has_ended = False
 
@@ -199,13 +172,17 @@ class Burst:
                 self.stop()
             elif self._has_predecessors() or self._is_rate_limited():
                 timeout_s = _RESERVE_TIMEOUT_S
-            elif expected := self._dependents.find_expected() or self._postponed.find_expected():
+            elif expected := self._dependents.find_expected() or self._find_postponed():
                 if timeout_s and expected != logged:
                     log.info("waiting for %s", logged := expected)
                 timeout_s = min(max(_RESERVE_TIMEOUT_S, 2 * timeout_s), _MAX_RESERVE_TIMEOUT_S)
             else:  # a job can have become ready during the checks
                 timeout_s, is_last_try = 0.0, True
         return None
+
+    def _find_postponed(self) -> str:
+        job = self._postponed.find_expected()
+        return _describe(job) if job is not None else ""
 
     def _reserve_beside_running_jobs(self) -> Job | None:
         """Wait for a job until no job is running. Return None if none has arrived.
@@ -238,6 +215,10 @@ class Burst:
 
     def stop(self) -> None:
         self._has_ended = True
+
+    def close(self) -> None:
+        """Leave the steps that the last attempts have postponed to the next process."""
+        self._has_running_jobs()
 
     def _is_rate_limited(self) -> bool:
         """Return whether a ready job waits only for the rate limit of its tube."""

@@ -40,7 +40,12 @@ class JobSource:
         self._burst_lock = threading.Lock()
         self._jobs: Burst | Jobs
         if options.is_burst:
-            self._jobs = Burst(client, options.tubes, has_predecessors=self._lacks_slots)
+            self._jobs = Burst(
+                client,
+                options.tubes,
+                has_predecessors=self._lacks_slots,
+                journal=options.burst_journal,
+            )
         else:
             slots, reserved = heartbeat.slots, self._count_reserved(heartbeat.slots)
             self._jobs = client.jobs(
@@ -98,6 +103,10 @@ class JobSource:
     def stop(self) -> None:
         self._has_ended = True
         self._jobs.stop()
+
+    def close(self) -> None:
+        if isinstance(self._jobs, Burst):
+            self._jobs.close()
 
     def job_ended(self, attempt: Attempt) -> None:
         if self._prefetcher is not None:

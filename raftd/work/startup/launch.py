@@ -104,8 +104,11 @@ def launch(
 
     if not _needs_supervisor(processes, options, is_embedded):
         raise SystemExit(_run(options, names, command, None))
+    from raftd.work.reserving.postponed_steps import create_journal
     from raftd.work.supervisor import Processes
 
+    if options.is_burst:
+        options = replace(options, burst_journal=create_journal())
     raise SystemExit(Processes(processes, run_child, options).run())
 
 
