@@ -276,6 +276,7 @@ class _Message(MessageProxy):
         self.attempt = _Attempt(self)
         self._traceback = ""
         self._requests_retry = False
+        self._is_send_error = False  # whether the actor has only passed on the error of a send
         self._retries = self.options.get("retries")  # before the middleware increments it
         self._received_s = self._started_s = time.monotonic()
         self._run_s: float | None = None  # None if the message was skipped
@@ -299,6 +300,10 @@ class _Message(MessageProxy):
         self.error = describe_error(exception)
         self._traceback = format_traceback(exception)
         self._requests_retry = isinstance(exception, Retry) and exception.__context__ is None
+        error = self.attempt.error
+        self._is_send_error = error is not None and (
+            exception is error or exception.__cause__ is error
+        )
 
     def finish(self, has_failed: bool) -> None:
         """Delete the job, unless the message has failed or could not publish another message."""
@@ -308,7 +313,8 @@ class _Message(MessageProxy):
         elif (error := self.attempt.error) is not None:
             text = report_unpublished(self.job.id, error)
             text += f"; the actor raised {self.error}" if self.error else ""
-            if is_temporary(error) and not has_failed and not self.attempt.retry_id:
+            is_permanent = has_failed and not self._is_send_error
+            if is_temporary(error) and not is_permanent and not self.attempt.retry_id:
                 lacks_room = self.attempt.can_postpone and isinstance(error, NO_ROOM_ERRORS)
                 self.job._apply(to_failure(self.job.key, text, lacks_room), wait=False)
             else:

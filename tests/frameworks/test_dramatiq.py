@@ -451,3 +451,23 @@ def test_message_without_room_is_postponed_unless_it_has_sent_others(
     dramatiq.pipeline([first.message(), step.message()], broker=broker).run()
     job = wait_for(lambda: [job for job in raftd.find(tube) if job.error], WAIT_MS / 1000)[0]
     assert ("TubeFull" in job.error, job.attempts) == (True, attempts)
+
+
+@pytest.mark.parametrize("max_retries", [0, 1])
+def test_actor_whose_send_lacks_room_is_postponed_after_its_last_retry(
+    broker, worker, raftd, monkeypatch, max_retries
+):
+    monkeypatch.setattr("raftd.client.brokers.follow_ups.ROOM_TIMEOUT_S", 0)
+    tube, full = f"sender-{max_retries}", f"receiver-{max_retries}"
+    raftd.set_policy(full, {"max_jobs": 1})
+    raftd.pause(full, 60)
+    receiver = dramatiq.actor(print, broker=broker, actor_name="receiver", queue_name=full)
+    receiver.send()
+    fillers = use_up_allowance(raftd, full)
+    options = {"queue_name": tube, "max_retries": max_retries, "min_backoff": 1}
+    dramatiq.actor(lambda: receiver.send(), broker=broker, actor_name="sender", **options).send()
+    job = wait_for(lambda: [job for job in raftd.find(tube) if job.error], WAIT_MS / 1000)[0]
+    assert ("TubeFull" in job.error, job.attempts, raftd.stats(tube).buried) == (True, 0, 0)
+    raftd.delete_many(fillers)
+    broker.join(tube, timeout=WAIT_MS, fail_fast=True)
+    assert raftd.stats(full).ready == 2
