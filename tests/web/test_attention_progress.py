@@ -265,12 +265,31 @@ def test_tube_that_obeys_its_rate_limit_raises_no_alarm(policy, levels):
     assert {symptom.level for symptom in scene.examine()} == levels
 
 
+def test_advised_wait_of_a_rate_limited_tube_covers_its_backlog():
+    scene = Scene(rate=2)
+    scene.add(400)
+    scene.repeat(scene.complete)
+    advised_s = int(re.search(r"max_wait_s=(\d+)", scene.examine()[0].advice)[1])
+    assert advised_s >= 370 / 0.002
+
+
 def test_rate_limit_does_not_excuse_workers_that_are_slower():
     scene = Scene(rate=1_000)
     scene.add(100)
     scene.repeat(scene.complete)
     assert scene.machine.tubes["t"].limited_until_ms
     assert scene.examine()[0].level == "warning"
+
+
+def test_dead_job_is_not_explained_by_the_error_of_other_jobs():
+    scene = Scene()
+    scene.add(2)
+    scene.perform(o.Bury([(scene.reserve("t"), 0)], error="ValueError: no address"))
+    for _ in range(2):
+        scene.perform(o.Fail([(scene.reserve("t"), 0)], error="TimeoutError", unless_backoff=True))
+    scene.repeat(scene.complete, lambda: scene.add(1), minutes=1)
+    (dead,) = (symptom for symptom in scene.examine() if symptom.kind == "dead")
+    assert dead.detail.endswith("no address")
 
 
 def fail_with_a_new_job(scene, attempt, delay_ms):

@@ -144,7 +144,9 @@ class TubeProgress:
 
     def advise_max_wait(self, age_s: float = 0) -> str:
         """Return the advice that clears the symptoms of waiting, and of a job of this age."""
-        needed_s = 2 * max(age_s, self.waited_s or 0, self._run_s, self._usual_wait_s)
+        rate = self._policy.rate / THOUSANDTHS
+        drain_s = self.backlog / rate if rate else 0
+        needed_s = 2 * max(age_s, self.waited_s or 0, drain_s, self._run_s, self._usual_wait_s)
         *_, step_s = _SUGGESTED_WAITS_S
         enough = (wait_s for wait_s in _SUGGESTED_WAITS_S if wait_s >= needed_s)
         command = self._format_command(next(enough, ceil(needed_s / step_s) * step_s))

@@ -10,7 +10,7 @@ from math import ceil, inf, sqrt
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.largest_holders import NEAR_LIMIT_SHARE
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model.job import Job
+from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.history import NodeHistory
 from raftd.node.monitoring.overload import Overload
@@ -186,13 +186,19 @@ class TubeExamination:
         harm = Harm.SOME_LOST if lost else Harm.AT_RISK
         return Symptom("failures", harm, text, detail, lost or failed)
 
-    def _describe_error(self) -> str:
+    def _describe_error(self, of_dead_jobs: bool = False) -> str:
         kinds = self._history.errors.find(self._tube.name, self._now_ms)
+        kinds = [kind for kind in kinds if not of_dead_jobs or self._is_dead(kind.job)]
         if not kinds or not kinds[0].count_recent(self._now_ms):
             return ""
         tasks = kinds[0].tasks
         task = f" in {shorten(next(iter(tasks)))}" if len(tasks) == 1 else ""
         return f"Most frequent error{task}: {shorten(kinds[0].title)}"
+
+    def _is_dead(self, id: int) -> bool:
+        if (job := self._machine.jobs.get(id)) is None:
+            return False
+        return job.state is JobState.BURIED or bool(self._machine.policy_record(job).dead_reason)
 
     def _check_groups(self) -> Symptom | None:
         groups = self._tube.groups
@@ -245,7 +251,7 @@ class TubeExamination:
                 f"The backlog of {backlog:,} jobs will be drained in about "
                 f"{format_seconds(backlog / -per_s)}."
             )
-            advice = self._progress.advise_max_wait()
+            advice = self._progress.advise_max_wait(backlog / -per_s)
             return Symptom("draining", Harm.NONE, text, jobs=backlog, advice=advice)
         growth = recent.added - recent.removed
         if growth < max(MIN_GROWTH, recent.added * MIN_GROWTH_SHARE):
@@ -292,7 +298,7 @@ class TubeExamination:
         if not died:
             return None
         text = f"{format_count(died, 'job')} died in the last hour."
-        detail = self._describe_error() if names_error else ""
+        detail = self._describe_error(of_dead_jobs=True) if names_error else ""
         return Symptom("dead", Harm.SOME_LOST, text, detail, died)
 
 
