@@ -37,7 +37,10 @@ def check_never_voted(fs: FileSystem, directory: str, was_opened: bool) -> None:
         f"Nothing was changed. {ADVICE}"
     )
     if has_entries(fs, directory):
-        raise CorruptionError(problem)
+        kind = "log" if fs.names(f"{directory}/log") else "snap"
+        name = fs.names(f"{directory}/{kind}")[0]
+        hint = f". If raftd has not created {kind}/{name}, move it elsewhere"
+        raise CorruptionError(problem + ("" if was_opened else hint))
     if was_opened and fs.exists(f"{directory}/log"):
         raise CorruptionError(
             f"{problem}. If this node has never started successfully, remove the files lock, "
