@@ -235,13 +235,11 @@ test("handlers that start together and block the event loop keep their jobs", as
   const program = `
     import { Client } from "raftd";
     const block = () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 500);
-    new Client().work("blocks", async () => block(await null), { concurrency: 8 });
+    new Client().work("blocks", async (job) => block(await console.log(job.id)), { concurrency: 8 });
   `;
-  startProgram(t, program, { env: { ...process.env, RAFTD_URL: cluster.url } });
-  for (const id of ids) {
-    const { outcome, failures } = await queue.wait(id, { timeoutMs: 30_000 });
-    assert.deepEqual([outcome, failures], ["done", 0]);
-  }
+  const worker = startProgram(t, program, { env: { ...process.env, RAFTD_URL: cluster.url } });
+  for (const id of ids) assert.equal((await queue.wait(id, { timeoutMs: 30_000 })).outcome, "done");
+  assert.deepEqual(worker.output.match(/^\d+$/gm).map(Number), ids);
 });
 
 test("a worker that stops during an outage receives no jobs afterwards", async (t) => {
