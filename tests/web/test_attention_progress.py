@@ -266,11 +266,11 @@ def test_tube_that_obeys_its_rate_limit_raises_no_alarm(policy, levels):
 
 
 def test_advised_wait_of_a_rate_limited_tube_covers_its_backlog():
-    scene = Scene(rate=2)
-    scene.add(400)
+    scene = Scene(rate=20)
+    scene.add(2_000)
     scene.repeat(scene.complete)
     advised_s = int(re.search(r"max_wait_s=(\d+)", scene.examine()[0].advice)[1])
-    assert advised_s >= 370 / 0.002
+    assert advised_s >= 1_900 / 0.02
 
 
 def test_rate_limit_does_not_excuse_workers_that_are_slower():
