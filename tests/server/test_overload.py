@@ -78,7 +78,7 @@ def test_rejection_names_the_node_whose_memory_is_full(key):
 
 
 def test_client_below_level_10_receives_a_rejection_without_a_cause():
-    """Its decoder rejects a further field, even if that is nil."""
+    """The decoder of such a client rejects a further field, even if it is nil."""
     listeners, _ = start(LIMIT)
     fill(listeners.line())
     request = w.encode_request(w.OperationRequest(1, 0, [], SMALL_PUT))

@@ -207,7 +207,7 @@ CAUGHT_BY = {
         operations.Delete,
         ["work"],
     ),
-    "copy outvotes nobody": find_test(
+    "copied state never counts": find_test(
         "tests/node/peers/comparison/test_rebuild.py",
         "test_node_that_differs_from_its_copy_and_from_the_third_node_is_rebuilt",
     ),

@@ -76,7 +76,7 @@ def _copies_count(original: Any) -> Any:
     return lambda node, hashes, voter_sets, copies: original(node, hashes, voter_sets, {})
 
 
-@mutant("copy outvotes nobody", verdict, "_find_witnesses", detected_by_simulator=False)
+@mutant("copied state never counts", verdict, "_find_witnesses", detected_by_simulator=False)
 def _copies_never_count(original: Any) -> Any:
     return lambda group, dissenters, copies: group - copies.keys()
 
