@@ -175,7 +175,10 @@ export class Cluster {
     this.#processes.set(id, child);
     await until(() => {
       if (child.exitCode === null) return this.isReady(id);
-      throw new Error(fs.readFileSync(path.join(this.directory, `node-${id}.log`), "utf8"));
+      throw new Error(`it has exited with status ${child.exitCode}`);
+    }).catch((cause) => {
+      const text = fs.readFileSync(path.join(this.directory, `node-${id}.log`), "utf8");
+      throw new Error(`node ${id} has not become ready:\n${text.slice(-10_000)}`, { cause });
     });
   }
 
