@@ -396,13 +396,13 @@ def test_batch_is_finished_in_one_entry_with_the_result_of_each_job(listener):
     results = [listener.request("GET", f"/v1/jobs/{id}/result")[1] for id in (1, 2, 3)]
     assert [each.get("body", each.get("base64")) for each in results] == ["first", "/w==", ""]
     assert show(listener, 4)["state"] == "ready"
+    (again,) = listener.reserve()
+    jobs.insert(0, {"id": 4, "token": again["token"]})
     repeated = listener.request("POST", "/v1/jobs/finish", {"jobs": jobs})
-    assert repeated == (200, {"done": 0, "unchanged": [1, 2, 3, 4, 5]})
+    assert repeated == (200, {"done": 1, "unchanged": [1, 2, 3, 5]})
 
 
-@pytest.mark.parametrize(
-    "other", [{"id": 1, "token": 2}, {"id": 2}, {"id": 2, "token": 2, "result": "x" * 2_000_000}]
-)
+@pytest.mark.parametrize("other", [{"id": 2}, {"id": 2, "token": 2, "result": "x" * 2_000_000}])
 def test_invalid_batch_finishes_no_job(listener, other):
     listener.request("POST", PUT, {"body": "x"})
     (job,) = listener.reserve()

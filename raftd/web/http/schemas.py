@@ -27,6 +27,7 @@ _ALTERNATIVES: dict[str, tuple[str | None, ...]] = {
     "ScheduleDocument": (*_BODIES, None),
     "Completion": (*_RESULTS, None),
     "Finish": (*_RESULTS, None),
+    "FinishedJob": (*_RESULTS, None),
     "Reservation": ("body", "base64"),
     "Result": ("body", "base64"),
 }

@@ -436,9 +436,9 @@ class JobApi(QueueApi):
     @route("POST", "/v1/jobs/finish", body=FinishedJobs, problems=OPERATION_PROBLEMS)
     async def _finish_many(self, request: RoutedRequest) -> ChangedJobs:
         """Delete several reserved jobs. A job is unchanged if its reservation has ended."""
-        jobs: list[FinishedJob] = request.body.jobs
-        if len({job.id for job in jobs}) < len(jobs):
-            raise BadRequest("jobs: each id must occur only once")
+        # If a job occurs twice, only its newer reservation can still exist.
+        given: list[FinishedJob] = sorted(request.body.jobs, key=lambda job: job.token)
+        jobs = {job.id: job for job in given}.values()
         by_result: dict[bytes, list[operations.JobAndToken]] = {}
         for job in jobs:
             result = encode_result(job, self._node.max_result_size)
