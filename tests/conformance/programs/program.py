@@ -9,8 +9,13 @@ from raftd.client import Client, RaftdError, Successor
 from raftd.work import Bury, DeadLetter, Retry, Snooze
 
 
+def say(line):
+    """Write a line at once. `print` can write twice, with a line of the worker's log in between."""
+    os.write(sys.stdout.fileno(), f"{line}\n".encode())
+
+
 async def handle(job):
-    print(f"start {job.id} {job.attempts + 1}", flush=True)
+    say(f"start {job.id} {job.attempts + 1}")
     action, _, argument = job.text.partition(" ")
     match action:
         case "fail":
@@ -31,7 +36,7 @@ async def handle(job):
             try:
                 await asyncio.Event().wait()
             finally:
-                print(f"stop {job.id}", flush=True)
+                say(f"stop {job.id}")
     return argument
 
 
@@ -39,9 +44,9 @@ def put(tube, count):
     with Client(timeout=60) as queue:
         for number in range(int(count)):
             try:
-                print(f"put {queue.put(tube, f'return {number}')}", flush=True)
+                say(f"put {queue.put(tube, f'return {number}')}")
             except RaftdError as error:
-                print(f"error {type(error).__name__}", flush=True)
+                say(f"error {type(error).__name__}")
 
 
 if __name__ == "__main__":
