@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.work.reserving.burst import Burst
 from tests.work.harness import are_deleted
 
 
@@ -95,3 +96,10 @@ def test_worker_leaves_the_backoff_to_the_cluster(queue, workers):
     id = queue.put(workers.tube, "hang")
     workers.start_after("pass", "tasks:repeat").read_until("attempt 2")
     assert 0.35 < queue.peek(id).delay != 1
+
+
+def test_burst_keeps_the_order_if_its_running_job_ends_during_a_delivery(queue, workers):
+    first, _ = queue.put_many(workers.tube, ["first", "second"])
+    burst = Burst(queue, [workers.tube])
+    burst._has_running_jobs = iter([True, False]).__next__
+    assert burst.reserve().id == first

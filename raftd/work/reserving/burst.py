@@ -196,9 +196,12 @@ class Burst:
             while self._has_running_jobs() and not self._has_ended:
                 with suppress(TimeoutError):
                     return jobs.get(_RESERVE_TIMEOUT_S)
-            return None
         finally:
             jobs.stop()
+        if not self._has_ended:
+            # A job that was being delivered must return, or the next reserve would miss it.
+            self._client.flush()
+        return None
 
     def _has_running_jobs(self) -> bool:
         jobs, self._running = self._running, []
