@@ -13,7 +13,7 @@ import yaml
 from raftd.client.admin_connection import AdminConnection
 from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
-from raftd.errors import LoginFailed, NodeNotListening, NodeUnreachable
+from raftd.errors import LoginFailed, NodeNotListening, NodeUnreachable, NoReply
 from raftd.testing.local_cluster import wait_for
 from raftd.wire.client import MembersRequest
 from tests.processes.auth.instructions import (
@@ -43,7 +43,7 @@ def try_login(
             return LOGIN_FAILED
         except NodeNotListening:
             raise
-        except NodeUnreachable:
+        except (NodeUnreachable, NoReply):  # a new revocation list also closes open connections
             return REFUSED
         return ADMITTED
 
