@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 import threading
@@ -76,14 +77,18 @@ def _count_used_slots(children: Iterable[_Child]) -> int:
 
 
 def _fits_in_memory(pid: int, count: int) -> bool:
-    """Return whether `count` processes of the size of `pid` fit in the machine or container."""
-    proc, page_bytes = Path("/proc"), os.sysconf("SC_PAGE_SIZE")
+    """Return whether `count` processes of the peak size of `pid` fit in the machine or container.
+
+    The current size would not do, because a process shrinks while it exits.
+    """
+    proc = Path("/proc")
     try:
-        size_bytes = int((proc / f"{pid}/statm").read_text().split()[1]) * page_bytes
+        peak = re.search(rb"^VmHWM:\s*(\d+) kB", (proc / f"{pid}/status").read_bytes(), re.M)
     except OSError:  # not Linux
         return True
-    limits = [os.sysconf("SC_PHYS_PAGES") * page_bytes, *read_cgroup_limits(proc)]
-    return count * size_bytes <= min(limits)
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *read_cgroup_limits(proc)]
+    # A process without a size has exited, and is about to be replaced anyway.
+    return peak is not None and count * (int(peak[1]) << 10) <= min(limits)
 
 
 class Processes:

@@ -139,7 +139,10 @@ import time, handlers
 
 def work(job):
     handlers.work(job)
-    time.sleep(4 if job.text == "leak" else 0)  # outlast the delay of an early replacement
+    if job.text == "leak":
+        time.sleep(2)  # outlast the delay of an early replacement
+        handlers.leak.clear()  # as in a slow exit
+        time.sleep(2)
 """
 
 
