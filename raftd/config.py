@@ -15,7 +15,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from raftd import limits
-from raftd.common.addresses import SLOTS, format_address, is_loopback, parse_ip
+from raftd.common.addresses import SLOTS, format_address, is_loopback, parse_address, parse_ip
 from raftd.common.yamlfile import convert_scalars, read_yaml
 from raftd.errors import ConfigError, describe_value
 
@@ -167,6 +167,8 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
       socket) that do not log in.
     - `http_names`: host names that browsers can use in addition to those of the nodes, such as the
       name of an ingress.
+    - `load_balancer`: `HOST:PORT` of a load balancer for the client listeners. New certificates
+      include the host, and commands print URLs with this address instead of those of the nodes.
     - `dashboard`: access mode of the dashboard, for all users.
     - `auto_membership`: settings of automatic membership; `{}` enables it with the defaults.
     """
@@ -196,6 +198,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dashboard: Dashboard = Dashboard.FULL
     auto_membership: AutoMembership | None = None
     max_memory_bytes: Annotated[int, msgspec.Meta(ge=1 << 20, le=1 << 60)] | None = None
+    load_balancer: str | None = None
 
     @property
     def initial_voters(self) -> tuple[int, ...]:
@@ -359,6 +362,11 @@ def check(raw: object) -> Config:
             raise ConfigError(
                 f"auto_membership.initial_nodes: must not exceed the number of nodes ({len(nodes)})"
             )
+    if config.load_balancer is not None:
+        try:
+            parse_address(config.load_balancer)
+        except ValueError as error:
+            raise ConfigError(f"load_balancer: {error}") from None
     if config.heartbeat_ms * 2 > config.election_timeout_ms:
         raise ConfigError(
             "heartbeat_ms: must be at most half of election_timeout_ms "

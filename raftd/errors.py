@@ -46,7 +46,11 @@ class NodeUnreachable(NoReply):
     """The node is not reachable. No request was sent."""
 
 
-class NodeNotListening(NodeUnreachable):
+class NodeNotResponding(NodeUnreachable):
+    """The node is not reachable for a reason that can pass, such as a timeout."""
+
+
+class NodeNotListening(NodeNotResponding):
     """No process is listening on the node's port."""
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import errno
+import socket
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from typing import Self, TypeVar
 
 from raftd.client.credentials import CredentialFiles, check_override, parse_credentials
@@ -17,6 +20,7 @@ from raftd.errors import (
     HelloRefused,
     LoginFailed,
     NodeNotListening,
+    NodeNotResponding,
     NodeUnreachable,
     UnknownUser,
 )
@@ -29,6 +33,10 @@ _T = TypeVar("_T")
 
 _RECV_BYTES = 64 << 10
 _HELLO_TIMEOUT_S = 5.0
+#: Maximum number of attempts at an address. A load balancer keeps sending some connections to a
+#: failed node until it has noticed the failure.
+_MAX_ATTEMPTS = 10
+_TEMPORARY_ERRORS = (errno.EHOSTUNREACH, errno.ENETUNREACH, socket.EAI_AGAIN)
 
 
 class ClientRefused(NodeUnreachable):
@@ -37,6 +45,16 @@ class ClientRefused(NodeUnreachable):
 
 class ReplyTimedOut(NoReply):
     """No reply arrived in time. The request may still take effect."""
+
+
+def _to_unreachable(error: OSError | ValueError) -> NodeUnreachable:
+    """Return the exception for a failure to look up a node or to connect to it."""
+    reason = describe_connection_error(error)
+    if isinstance(error, ConnectionRefusedError):
+        return NodeNotListening(reason)
+    if isinstance(error, TimeoutError) or getattr(error, "errno", None) in _TEMPORARY_ERRORS:
+        return NodeNotResponding(reason)
+    return NodeUnreachable(reason)
 
 
 class AdminConnection:
@@ -66,9 +84,7 @@ class AdminConnection:
             values = (credentials or parse_credentials(url_or_default(None))).read()
             self._socket = open_connection(address, hello_timeout_s, tls, ip)
         except (OSError, ValueError) as error:
-            is_refused = isinstance(error, ConnectionRefusedError)
-            kind = NodeNotListening if is_refused else NodeUnreachable
-            raise kind(describe_connection_error(error)) from None
+            raise _to_unreachable(error) from None
         hello = (
             w.SessionHello("", b"", "", *values, FEATURE_LEVEL) if any(values) else w.ClientHello()
         )
@@ -79,12 +95,15 @@ class AdminConnection:
             self._socket.close()
             if isinstance(error, LoginFailed | ClientRefused):
                 raise
-            reason = str(error) if tls else f"{error} (if the node requires TLS, use raftds://)"
             if isinstance(error, ReplyTimedOut):
                 hint = SLOW_PASSWORD_CHECK if values.password else "is this a client port?"
                 reason = f"handshake timed out after {hello_timeout_s:g} s; {hint}"
+                raise NodeNotResponding(reason) from None
+            reason = str(error) if tls else f"{error} (if the node requires TLS, use raftds://)"
             raise NodeUnreachable(reason) from None
         check_override(values.token, reply.override)
+        #: The id of the node.
+        self.node = reply.node
         self.max_job_size = reply.max_job_size
         self._decoder.raise_size_limit()
 
@@ -139,21 +158,39 @@ def connect_to_any(
     timeout_s: float,
     tls: TlsFiles | None = None,
     credentials: CredentialFiles | None = None,
+    attempt_timeout_s: float | None = None,
 ) -> AdminConnection:
-    """Return a connection to the first reachable node. Raises NoReply."""
-    reasons: list[str] = []
-    kind: type[NodeUnreachable] = NodeNotListening
-    for address in addresses:
+    """Return a connection to the first reachable node. Raises NoReply.
+
+    Each address is tried once. If its failure can pass, it is tried again until `timeout_s` has
+    elapsed. `attempt_timeout_s` replaces that timeout for the connection itself.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    failures: dict[str, NodeUnreachable] = {}
+    pending = deque((address, 1) for address in addresses)
+    while pending:
+        address, attempt = pending.popleft()
+        if attempt > 1 and time.monotonic() >= deadline_s:
+            break
+        errors = []
         try:
-            ips = find_ips(address[0])
+            # A frozen node accepts the connection, so each IP address gets a handshake.
+            for ip in find_ips(address[0]):
+                try:
+                    limit_s = attempt_timeout_s or timeout_s
+                    return AdminConnection(address, limit_s, tls, credentials, ip)
+                except NodeUnreachable as error:
+                    errors.append(error)
         except (OSError, UnicodeError) as error:
-            reasons.append(f"{format_address(*address)}: {describe_connection_error(error)}")
-            ips, kind = [], NodeUnreachable
-        for ip in ips:  # a frozen node accepts the connection, so each address gets a handshake
-            try:
-                return AdminConnection(address, timeout_s, tls, credentials, ip)
-            except NodeUnreachable as reason:
-                reasons.append(f"{format_address(*address)}: {reason}")
-                if not isinstance(reason, NodeNotListening):
-                    kind = NodeUnreachable
-    raise kind("; ".join(dict.fromkeys(reasons)))
+            errors.append(_to_unreachable(error))
+        failures |= {f"{format_address(*address)}: {error}": error for error in errors}
+        if attempt < _MAX_ATTEMPTS and _can_pass(errors):
+            pending.append((address, attempt + 1))
+    if all(isinstance(error, NodeNotListening) for error in failures.values()):
+        raise NodeNotListening("; ".join(failures))
+    kind = NodeNotResponding if _can_pass(failures.values()) else NodeUnreachable
+    raise kind("; ".join(failures))
+
+
+def _can_pass(errors: Iterable[NodeUnreachable]) -> bool:
+    return any(isinstance(error, NodeNotResponding) for error in errors)

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     import ssl
 
 _FORWARD_BYTES = 64 << 10
+#: Seconds to wait for a TCP connection. The kernel accepts it even if the node is busy.
+_CONNECT_TIMEOUT_S = 2.5
 
 
 class TlsFiles(NamedTuple):
@@ -102,7 +104,9 @@ def open_connection(
     `ip` selects one of the host's addresses.
     """
     context = files.context() if files is not None else None
-    plain = socket.create_connection((ip or address[0], address[1]), timeout=timeout_s)
+    target = (ip or address[0], address[1])
+    plain = socket.create_connection(target, timeout=min(timeout_s, _CONNECT_TIMEOUT_S))
+    plain.settimeout(timeout_s)
     if context is None:
         return plain
     try:

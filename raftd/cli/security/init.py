@@ -19,7 +19,7 @@ from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.security.shared_options import out_option
 from raftd.cli.support.cluster_options import ClusterClient, admin_options, format_url
 from raftd.common.new_files import check_does_not_exist
-from raftd.errors import CommandRefused, NodeNotListening
+from raftd.errors import CommandRefused, NodeNotResponding
 from raftd.schema.levels import ACCESS_LEVEL
 from raftd.schema.users import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
 from raftd.wire.client import Status, StatusRequest, UsersFound, WhoAmIRequest
@@ -34,7 +34,8 @@ _POLL_S = 0.2
 def init(name: str, out: str | None, cluster: ClusterClient) -> None:
     """Create the user NAME with all rights, enable authentication, and print a token.
 
-    Run this command on the same host as a node. With --config, it waits for the nodes to start.
+    Run this command on the same host as a node, or with a node's certificate. With --config, it
+    waits for the nodes to start.
     Afterwards, all clients must log in and are limited to the rights granted to them.
     Authentication cannot be disabled later.
     """
@@ -67,7 +68,7 @@ def _wait_for_start(cluster: ClusterClient) -> None:
     """
     deadline_s = time.monotonic() + cluster.timeout_s
     for attempt in count():
-        with suppress(NodeNotListening):
+        with suppress(NodeNotResponding):
             reply = cluster.connection.send_request(StatusRequest(1)).reply
             if not isinstance(reply, Status) or reply.feature_level >= ACCESS_LEVEL:
                 return
@@ -84,8 +85,8 @@ def _find_url(cluster: ClusterClient, name: str, token: str | None) -> str:
     if tls is not None and tls.ca:
         certified = find_certificate_files(Path(tls.ca).absolute().parent, name)
         if all(path.exists() for path in certified.values()):
-            return format_url(cluster.addresses, True, certified)
+            return format_url(cluster.public_addresses, True, certified)
         files = {"ca": certified["ca"], **files}
     if requires_certificate(cluster):
         return ""
-    return format_url(cluster.addresses, tls is not None, files)
+    return format_url(cluster.public_addresses, tls is not None, files)

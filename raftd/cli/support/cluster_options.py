@@ -83,6 +83,14 @@ class ClusterClient(ExitStack):
         return parse_addresses(self.url)
 
     @property
+    def public_addresses(self) -> list[HostPort]:
+        """The addresses for the URL of another client."""
+        from raftd.config import load
+
+        balancer = load(self.config).load_balancer if self.config is not None else None
+        return parse_addresses(balancer) if balancer else self.addresses
+
+    @property
     def tls(self) -> TlsFiles | None:
         return parse_tls_files(self.url)
 
@@ -95,9 +103,8 @@ class ClusterClient(ExitStack):
 
     def connect(self, timeout_s: float | None = None) -> AdminConnection:
         """Open a new connection to the first reachable node. The caller must close it."""
-        return connect_to_any(
-            self.addresses, timeout_s or self.timeout_s, self.tls, self.find_credentials()
-        )
+        credentials = self.find_credentials()
+        return connect_to_any(self.addresses, self.timeout_s, self.tls, credentials, timeout_s)
 
     def connect_to(self, address: HostPort) -> AdminConnection:
         """Open a new connection to a specific node. The caller must close it."""
@@ -232,7 +239,7 @@ def _read_url(path: str) -> str:
     The URL includes the certificate of a node whose key is readable on this machine, or else the
     credentials in $RAFTD_URL.
     """
-    from raftd.config import TlsMode, load
+    from raftd.config import TlsMode, is_this_machine, load
 
     addresses = find_listeners(path, "client")
     config = load(path)
@@ -240,11 +247,9 @@ def _read_url(path: str) -> str:
     is_secure = config.tls is not None and config.tls.mode is not TlsMode.ACCEPT
     if config.tls is not None and is_secure:
         parameters["ca"] = config.tls.ca
-        local = [
-            files
-            for files in map(config.tls.for_node, config.nodes)
-            if os.access(files.key, os.R_OK)
-        ]
+        # Pods share their keys, but the node of another slot may not be a member.
+        nodes = sorted(config.nodes, key=lambda id: not is_this_machine(config.nodes[id].host))
+        local = [each for each in map(config.tls.for_node, nodes) if os.access(each.key, os.R_OK)]
         if local:
             parameters |= {"certificate": local[0].certificate, "key": local[0].key}
     if "key" in parameters:

@@ -6,6 +6,7 @@ from importlib import import_module
 from types import SimpleNamespace
 
 from raftd.cli.support.cluster_options import ClusterClient
+from raftd.errors import NodeNotResponding
 from raftd.schema.levels import ACCESS_LEVEL
 from raftd.wire.client import Status
 
@@ -13,14 +14,19 @@ init = import_module("raftd.cli.security.init")
 
 
 def test_command_waits_until_all_nodes_have_connected(monkeypatch):
-    levels = [0, 1, 1, ACCESS_LEVEL]
+    levels, failures = [0, 1, 1, ACCESS_LEVEL], [NodeNotResponding("handshake timed out")]
+
+    def connect():
+        if failures:
+            raise failures.pop()
+        return SimpleNamespace(send_request=send_request)
 
     def send_request(request):
         fields = dict.fromkeys(Status.__struct_fields__) | {"feature_level": levels.pop(0)}
         return SimpleNamespace(reply=Status(**fields))
 
     cluster = ClusterClient(config="cluster.yaml")
-    monkeypatch.setattr(cluster, "connect", lambda: SimpleNamespace(send_request=send_request))
+    monkeypatch.setattr(cluster, "connect", connect)
     monkeypatch.setattr(cluster, "enter_context", lambda connection: connection)
     monkeypatch.setattr(init, "_POLL_S", 0)
     init._wait_for_start(cluster)

@@ -15,6 +15,7 @@ from raftd.client import Unreachable
 from raftd.client.admin_connection import AdminConnection, connect_to_any
 from raftd.client.core import connection, node_choice
 from raftd.client.drivers import loop
+from raftd.errors import NodeNotListening, NodeNotResponding
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.variants import VARIANTS
 
@@ -77,7 +78,7 @@ def test_client_gets_past_the_first_address(port, resolver, monkeypatch, make, f
 @pytest.mark.parametrize("first", [REFUSING, FROZEN, SILENT])
 def test_command_gets_past_the_first_address(port, resolver, monkeypatch, first):
     def connect(address, timeout_s, tls, credentials, ip):
-        """Shorten only the timeout that must expire, because each address has one attempt."""
+        """Shorten only the timeout that must expire."""
         assert timeout_s == 10
         return AdminConnection(address, 0.1 if ip == first else timeout_s, tls, credentials, ip)
 
@@ -85,6 +86,41 @@ def test_command_gets_past_the_first_address(port, resolver, monkeypatch, first)
     resolver.ips = [first, HEALTHY]
     with connect_to_any([(NAME, port)], 10) as admin:
         assert admin.address == (NAME, port)
+
+
+@pytest.mark.parametrize("lost", [REFUSING, FROZEN, SILENT, None])
+def test_command_tries_a_load_balancer_again(port, monkeypatch, lost):
+    """The first attempts lead to a failed node or, with None, to a failed name server."""
+    answers = [lost, lost, HEALTHY]
+
+    def find_ips(host):
+        if (ip := answers.pop(0)) is None:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        return [ip]
+
+    def connect(address, timeout_s, tls, credentials, ip):
+        return AdminConnection(address, 0.1 if ip == lost else timeout_s, tls, credentials, ip)
+
+    monkeypatch.setattr("raftd.client.admin_connection.find_ips", find_ips)
+    monkeypatch.setattr("raftd.client.admin_connection.AdminConnection", connect)
+    with connect_to_any([(NAME, port)], 10) as admin:
+        assert admin.node == 1
+
+
+def test_command_gives_up_in_time_and_does_not_repeat_a_permanent_failure(port, monkeypatch):
+    def find_ips(host):
+        lookups.append(host)
+        if host == NAME:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [host]
+
+    lookups = []
+    monkeypatch.setattr("raftd.client.admin_connection.find_ips", find_ips)
+    with pytest.raises(NodeNotResponding, match=r"not known; .* timed out"):
+        connect_to_any([(NAME, port), (FROZEN, port)], 0.1)
+    assert lookups == [NAME, FROZEN]
+    with pytest.raises(NodeNotListening):
+        connect_to_any([(REFUSING, port)], 600)
 
 
 @every_client
