@@ -30,6 +30,7 @@ nodes:
 
 # local_user: app               # authenticate local beanstalkd clients as this user
 # http_names: [queue.example]   # additional host names, for browsers and in new certificates
+# load_balancer: queue:11301    # the address for the URLs that commands print
 # dashboard: full               # full (default), read-only or off
 
 # Optional settings with their defaults:

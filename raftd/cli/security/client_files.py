@@ -122,7 +122,7 @@ def issue_credentials(
         signed = new_client(read_authority(ca.parent), name, user, CERTIFICATE_DAYS, key)
         _prepare(out, ca, files)
         # With the user's name, clients ignore $RAFTD_TOKEN.
-        yield [], f"{format_url(cluster.addresses, True, files)}&user={user}"
+        yield [], f"{format_url(cluster.public_addresses, True, files)}&user={user}"
         save(ca.parent, user, signed)  # for `raftd tls renew` and `raftd tls check`
         save(out, user, signed)
         return
@@ -135,7 +135,7 @@ def issue_credentials(
     files = ({"ca": out / "ca.pem"} if ca is not None else {}) | {"token": out / f"{user}.token"}
     _prepare(out, ca, files)
     with issue_token(str(files["token"]), is_quiet=True) as digest:
-        url = format_url(cluster.addresses, cluster.tls is not None, files)
+        url = format_url(cluster.public_addresses, cluster.tls is not None, files)
         yield [AddToken(user, DEFAULT_TOKEN, digest)], url
 
 

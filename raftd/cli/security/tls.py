@@ -19,6 +19,7 @@ from raftd.cli.security.client_files import (
     read_authority,
 )
 from raftd.cli.support.cluster_options import format_url
+from raftd.client.url import parse_addresses
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 
@@ -214,7 +215,8 @@ def _find_hosts(config: Config, node: int) -> list[str]:
     """Return the host names and addresses that clients use to reach a node."""
     from raftd.web.auth.csrf import host_name
 
-    return [config.address(node).host, *filter(None, map(host_name, config.http_names))]
+    shared = filter(None, (*config.http_names, config.load_balancer))
+    return [config.address(node).host, *filter(None, map(host_name, shared))]
 
 
 def _print_expiry(directory: Path, name: str, signed: CertifiedKey, note: str = "") -> None:
@@ -266,6 +268,8 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
 def _find_url(config: Config, directory: Path, user: str) -> str:
     """Return the URL of a user. Its address is a placeholder if no node has a client listener."""
     addresses = [(node.host, node.client) for node in config.nodes.values() if node.client]
+    if config.load_balancer:
+        addresses = parse_addresses(config.load_balancer)
     url = format_url(addresses, True, find_certificate_files(directory, user))
     return url if addresses else url.replace("://", "://HOST:PORT", 1)
 

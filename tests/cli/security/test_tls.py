@@ -571,3 +571,12 @@ def test_authority_with_another_kind_of_key_identifier_issues_valid_files(direct
     run_tls("revoke tls/operator.pem -c c.yaml")
     result = run_tls("check -c c.yaml")
     assert result.exit_code == 0, result.output
+
+
+def test_urls_and_certificates_name_the_load_balancer(directory):
+    (directory / "c.yaml").write_text(f"{CONFIG}load_balancer: queue.internal:443\n")
+    assert "RAFTD_URL='raftds://queue.internal:443?ca=" in run_tls("init -c c.yaml").stderr
+    assert run_tls("client shop -c c.yaml").stdout.startswith("raftds://queue.internal:443?ca=")
+    assert pki_authority.has_host_name(directory / "tls/node-1.pem", "queue.internal")
+    (directory / "c.yaml").write_text(f"{CONFIG}load_balancer: https://queue.internal\n")
+    assert "load_balancer: must be HOST or" in run_tls("client mail -c c.yaml").stderr
