@@ -63,9 +63,7 @@ class Membership:
         configuration = self.latest
         #: Sets of voters that are counted separately: the voters, and the old voters in a joint
         #: configuration.
-        self.voter_sets = tuple(
-            frozenset(voters) for voters in (configuration.voters, configuration.outgoing) if voters
-        )
+        self.voter_sets = configuration.voter_sets
         self.voters: frozenset[int] = frozenset().union(*self.voter_sets)
         self.members = self.voters | frozenset(configuration.learners)
 

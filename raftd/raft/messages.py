@@ -78,6 +78,11 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     removed: tuple[int, ...] = ()
 
     @property
+    def voter_sets(self) -> tuple[frozenset[int], ...]:
+        """The sets of voters in each of which a decision needs a majority."""
+        return tuple(frozenset(voters) for voters in (self.voters, self.outgoing) if voters)
+
+    @property
     def states(self) -> dict[int, str]:
         """The state of each member, sorted by id: `voter`, `leaving` or `learner`."""
         states = {

@@ -9,7 +9,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import raftd
+from raftd.limits import STOP_INTENT_S
 from raftd.server.runtime.reactor import Pauses
+from raftd.wire.client import StopIntent
 
 if TYPE_CHECKING:
     from raftd.pki.certificate_loader import Certificates
@@ -58,6 +60,17 @@ class ServerContext:
         self.attention: Attention | None = None
         self.id = os.urandom(8).hex()
         self.version = raftd.__version__
+        self._stop_intent: StopIntent = ""
+        self._stop_intent_end_s = 0.0
+
+    @property
+    def stop_intent(self) -> StopIntent:
+        """The intent that `raftd member wait-safe` has recently announced for this node."""
+        return self._stop_intent if time.monotonic() < self._stop_intent_end_s else ""
+
+    @stop_intent.setter
+    def stop_intent(self, intent: StopIntent) -> None:
+        self._stop_intent, self._stop_intent_end_s = intent, time.monotonic() + STOP_INTENT_S
 
     @property
     def uptime_s(self) -> int:

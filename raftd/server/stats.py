@@ -143,6 +143,7 @@ def describe_problems(
         disk_limit_bytes=machine.space.disk_limit_bytes,
         largest=tuple(holder for holder in holders if holder.tube in readable),
         are_disks_too_small=overload.disk is not None and overload.disk.is_too_small,
+        stop_intent=context.stop_intent,
     )
 
 

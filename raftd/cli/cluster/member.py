@@ -1,4 +1,4 @@
-"""`raftd member`: list, add, promote, remove and replace the members of a cluster."""
+"""`raftd member`: list and change the members of a cluster, and wait until one may stop."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from typing import Any
 
 import click
 
-from raftd.cli.support.argument_types import ID, Callback, Decorator
+from raftd.cli.cluster.safe_stop import find_own_node, wait_until_safe
+from raftd.cli.support.argument_types import ID, Callback, Decorator, parse_endpoint
 from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
 from raftd.cli.support.output import build_table, create_console, json_object, print_json
 from raftd.client.admin_connection import NoReply
+from raftd.client.url import DEFAULT_PORT
 from raftd.common.addresses import SLOTS, format_address
 from raftd.common.number_options import Number
 from raftd.common.peer_port import check_node_is_stopped
@@ -308,3 +310,30 @@ def member_replace(
     click.echo(f"node {new} has caught up and is a voter")
     if not is_replaced:
         _remove_member(old, cluster)
+
+
+@member.command("wait-safe", short_help="Wait until a node can stop without a loss of the quorum.")
+@click.argument("address", required=False, metavar="[HOST:PORT]")
+@click.option("--wait", type=Number(0), default=600.0, help="Maximum time in seconds to wait.")
+@click.option(
+    "--allow-shutdown",
+    is_flag=True,
+    help="Also return if all running voters are waiting to stop.",
+)
+@admin_options()
+def member_wait_safe(
+    address: str | None, wait: float, allow_shutdown: bool, cluster: ClusterClient
+) -> None:
+    """Wait until the other voters can form a quorum without a node. Then stop it at once.
+
+    HOST:PORT is the node's client listener. The default is the node on this machine with --config,
+    and otherwise the only node in the URL.
+
+    A voter counts if it responds, has caught up, and is not about to stop itself. If the command
+    runs for several nodes at once, it therefore returns only for as many as the cluster can spare.
+    It also returns if the node is not running, or if the cluster has already lost its quorum.
+
+    Exit with status 1 after the time limit, or if the cluster has fewer than three nodes.
+    """
+    own = parse_endpoint(address, DEFAULT_PORT) if address else find_own_node(cluster)
+    click.echo(wait_until_safe(cluster, own, wait, allow_shutdown))

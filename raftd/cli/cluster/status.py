@@ -41,6 +41,7 @@ from raftd.wire.client import (
     SnapshotsRequest,
     Status,
     StatusRequest,
+    StopIntent,
 )
 
 if TYPE_CHECKING:
@@ -95,6 +96,7 @@ class DetailedStatus(Status, frozen=True, array_like=True, tag=40):
     disk_limit_bytes: int = 0
     largest: tuple[Holder, ...] = ()
     are_disks_too_small: bool = False
+    stop_intent: StopIntent = ""
 
 
 #: The status of each node, or the reason why it is not available.
@@ -160,13 +162,13 @@ def _collect(cluster: ClusterClient, addresses: list[HostPort]) -> Results:
     it does not reply and is no longer a member.
     """
     if cluster.config is None:
-        return _request_all(cluster, addresses or cluster.addresses)
-    results = _request_all(cluster, addresses + cluster.addresses)
+        return request_statuses(cluster, addresses or cluster.addresses)
+    results = request_statuses(cluster, addresses + cluster.addresses)
     reachable = list(_replies(results))
     if members := _find_members(cluster, reachable):
         for address in results.keys() - {*addresses, *reachable, *members}:
             del results[address]
-    return results | _request_all(
+    return results | request_statuses(
         cluster, [address for address in members if address not in results]
     )
 
@@ -201,7 +203,7 @@ def _find_members(cluster: ClusterClient, addresses: list[HostPort]) -> list[Hos
     return []
 
 
-def _request_all(cluster: ClusterClient, addresses: list[HostPort]) -> Results:
+def request_statuses(cluster: ClusterClient, addresses: list[HostPort]) -> Results:
     """Request the status of the nodes concurrently."""
     from concurrent.futures import ThreadPoolExecutor
 
@@ -361,6 +363,8 @@ def _node_warnings(status: DetailedStatus) -> Iterator[str]:
         yield f"{node} cannot communicate with node {peer}: {problem}"
     if status.is_draining:
         yield f"{node} is draining: it rejects new jobs until it receives SIGUSR1 again"
+    if status.stop_intent == "waiting":
+        yield f"{node} is waiting to stop, because the cluster needs it for a quorum"
     if status.is_insecure:
         yield f"{node} is reachable from other machines without TLS: all clients have full access"
     if status.is_diverged:

@@ -85,6 +85,8 @@ from raftd.wire.client.status import (
     SnapshotsRequest,
     Status,
     StatusRequest,
+    StopIntent,
+    StopIntentRequest,
 )
 from raftd.wire.client.tubes import (
     BlockReason,
@@ -189,6 +191,8 @@ __all__ = [
     "SnapshotsRequest",
     "Status",
     "StatusRequest",
+    "StopIntent",
+    "StopIntentRequest",
     "SymptomInfo",
     "TokenInfo",
     "TransferRequest",

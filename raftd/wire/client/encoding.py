@@ -67,6 +67,7 @@ Request = (
     | jobs.FindRequest
     | status.StatusRequest
     | status.SnapshotsRequest
+    | status.StopIntentRequest
     | attention.AttentionRequest
     | members.TransferRequest
     | members.MembersRequest

@@ -101,6 +101,18 @@ class SnapshotsRequest(BaseRequest, frozen=True, tag=35):
     """
 
 
+#: `waiting`: the node will be stopped as soon as that is safe. `stopping`: it may stop at any time.
+StopIntent = Literal["", "waiting", "stopping"]
+
+
+class StopIntentRequest(BaseRequest, frozen=True, tag=47):
+    """Make the node report `intent` in its status for `STOP_INTENT_S`. It has no other effect."""
+
+    since = 11
+
+    intent: StopIntent
+
+
 class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     """Number of snapshots that this process failed to write, peer problems, and memory use.
 
@@ -120,7 +132,8 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
 
     `is_diverged` means that the node is being rebuilt. `disputed_with` are the nodes with another
     state, while no majority agrees. `are_disks_too_small` means that puts are rejected for lack of
-    disk space, and that deleting jobs would not help.
+    disk space, and that deleting jobs would not help. `stop_intent` is that of a recent
+    `StopIntentRequest`.
     """
 
     count: int
@@ -141,6 +154,7 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     disk_limit_bytes: Annotated[int, Since(10)] = 0
     largest: Annotated[tuple[Holder, ...], Since(10)] = ()
     are_disks_too_small: Annotated[bool, Since(11)] = False
+    stop_intent: Annotated[StopIntent, Since(11)] = ""
 
 
 class ScrubRequest(BaseRequest, frozen=True, tag=41):

@@ -514,6 +514,7 @@ REQUESTS: dict[type, tuple[Need, Callable[[NodeWithUsers], w.Request]]] = {
     w.MembersRequest: (USER, lambda node: w.MembersRequest(1)),
     w.StatusRequest: (OVERVIEW, lambda node: w.StatusRequest(1)),
     w.SnapshotsRequest: (OVERVIEW, lambda node: w.SnapshotsRequest(1)),
+    w.StopIntentRequest: (OPERATE, lambda node: w.StopIntentRequest(1, "")),
     w.UsersRequest: (OPERATE, lambda node: w.UsersRequest(1)),
     w.AuditRequest: (OPERATE, lambda node: w.AuditRequest(1)),
     w.ChangeAccessRequest: (
