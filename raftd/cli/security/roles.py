@@ -21,7 +21,10 @@ ROLES = {
     "taskiq": (_PUT, _WORK, _READ),
     "django": (_PUT, _WORK, _READ),
     "monitor": (_READ,),
+    "operator": (_PUT, _WORK, _READ, _MANAGE),
 }
+#: The roles that apply to all tubes by default.
+GLOBAL_ROLES = ("monitor", "operator")
 
 #: The settings of each framework. The user's name is the namespace of its results and exchanges.
 _SETTINGS = {
@@ -53,13 +56,15 @@ task = functools.partial(task, queue_name="{queue}")""",
 
 
 def find_default_tubes(role: str, user: str) -> list[str]:
-    return [ALL_TUBES] if role == "monitor" else [user, f"{user}.*"]
+    return [ALL_TUBES] if role in GLOBAL_ROLES else [user, f"{user}.*"]
 
 
 def find_grants(role: str, user: str, tubes: Sequence[str]) -> list[Grant]:
     """Return the grants of a role for the patterns `tubes`. Raises CommandRefused."""
     grants = combine(ROLES[role], tubes)
     results = RESULT_TUBE_PREFIX + user
+    if role == "operator":
+        grants.append(Grant(Right.OPERATE, ALL_TUBES))
     if role in ("celery", "dramatiq", "taskiq"):
         grants += combine((_PUT, _READ, _MANAGE), [results])
     if role == "celery":

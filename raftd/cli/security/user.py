@@ -10,7 +10,7 @@ from textwrap import indent
 import click
 from msgspec.structs import asdict, replace
 
-from raftd.cli.security import roles
+from raftd.cli.security import roles, user_file
 from raftd.cli.security.access_requests import change_access, request_users
 from raftd.cli.security.client_files import format_export, issue_credentials
 from raftd.cli.security.known_credentials import (
@@ -32,12 +32,13 @@ from raftd.schema.users import (
     Grant,
     Password,
     Quota,
+    RemoveGrant,
     RemoveUser,
     SetPassword,
     SetQuota,
 )
 from raftd.wire.client import UserInfo, UsersFound, WhoAmIRequest
-from raftd.wire.validation import find_access_problem
+from raftd.wire.validation import MAX_CHANGES_PER_OPERATION, find_access_problem
 
 
 @click.group(short_help="Manage users, passwords and quotas.")
@@ -58,7 +59,7 @@ def user() -> None:
     multiple=True,
     metavar="PATTERN",
     help="Tubes of the role: a name, or a pattern with one *. Can be repeated.  [default: NAME "
-    "and NAME.*; for monitor, *]",
+    "and NAME.*; for monitor and operator, *]",
 )
 @click.option(
     "--out",
@@ -86,6 +87,7 @@ def user_add(
     celery, dramatiq, taskiq, django
               send and run tasks, and store and read their results
     monitor   read tubes, jobs and metrics
+    operator  all rights
     """
     if tubes and not role:
         raise click.UsageError("--tubes requires --role")
@@ -115,7 +117,7 @@ def user_add(
     for each in role:
         if settings := roles.describe_settings(each, name, patterns[each]):
             click.echo(f"\nThe application needs these settings:\n\n{indent(settings, '    ')}")
-    if own := [pattern for each in role if each != "monitor" for pattern in patterns[each]]:
+    if own := [tube for each in role if each not in roles.GLOBAL_ROLES for tube in patterns[each]]:
         _warn_of_overlaps(cluster, name, own)
 
 
@@ -135,6 +137,53 @@ def _describe_rights(grants: list[Grant]) -> Iterator[str]:
         yield f"{rights:<22}{tubes}"
 
 
+@user.command("apply", short_help="Apply users from a file.")
+@click.argument("file", type=click.Path(exists=True, dir_okay=False))
+@click.option(
+    "--prune", is_flag=True, help="Remove the users, grants and quotas that are not in the file."
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Show the changes without applying them. Exit with status 2 if there are any.",
+)
+@force_option
+@admin_options()
+def user_apply(file: str, prune: bool, dry_run: bool, force: bool, cluster: ClusterClient) -> None:
+    """Add the users and grants in the YAML file FILE that the cluster lacks, and set their quotas.
+
+    The file maps each name to these optional fields, or to null to remove the user:
+
+    \b
+    role, tubes  as for `raftd user add`, each a name or a list
+    grant, deny  further grants: {put: [mail], read: ["mail.*"]}
+    quota        {jobs_per_s, bytes_per_s, connections, tubes}
+
+    If the file is invalid, nothing is changed. The command creates no credentials, and keeps those
+    of existing users. If it is interrupted, run it again.
+    """
+    wanted = user_file.read_users(file)
+    plan = user_file.plan_changes(wanted, request_users(cluster, ""), prune)
+    for name, changes in plan.items():
+        for start in range(0, 0 if dry_run else len(changes), MAX_CHANGES_PER_OPERATION):
+            change_access(cluster, *changes[start : start + MAX_CHANGES_PER_OPERATION], force=force)
+        click.echo("\n  ".join([f"{name}:", *map(_describe_change, changes)]))
+        if isinstance(changes[0], RemoveUser) and not dry_run:
+            _warn_of_certificate(cluster, name)
+    if dry_run and plan:
+        raise SystemExit(2)
+
+
+def _describe_change(change: Change) -> str:
+    sign = "-" if isinstance(change, RemoveUser | RemoveGrant) else "+"
+    match change:
+        case AddGrant(grant=grant) | RemoveGrant(grant=grant):
+            return f"{sign}{'deny ' * grant.is_denied}{grant.right} {grant.tubes}"
+        case SetQuota(quota=quota):
+            return f"+quota: {', '.join(_describe_quota(quota)) or 'none'}"
+    return f"{sign}user"
+
+
 @user.command("remove", short_help="Remove a user.")
 @click.argument("name")
 @force_option
@@ -142,6 +191,10 @@ def _describe_rights(grants: list[Grant]) -> Iterator[str]:
 def user_remove(name: str, force: bool, cluster: ClusterClient) -> None:
     """Remove the user NAME with their tokens and grants, and log out their connections."""
     change_access(cluster, RemoveUser(name), force=force)
+    _warn_of_certificate(cluster, name)
+
+
+def _warn_of_certificate(cluster: ClusterClient, name: str) -> None:
     if cluster.tls is not None:
         warn(
             f"if {name} has a certificate, run `raftd tls revoke`: it would also identify a new "

@@ -1,0 +1,141 @@
+"""The file of `raftd user apply`, and the changes that make a cluster's users agree with it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from raftd.cli.security import roles
+from raftd.errors import CommandRefused
+from raftd.jobs.auth.users import MAX_GRANTS_PER_USER
+from raftd.schema.users import (
+    ALL_TUBES,
+    AddGrant,
+    AddUser,
+    Change,
+    Grant,
+    Quota,
+    RemoveGrant,
+    RemoveUser,
+    Right,
+    SetQuota,
+)
+from raftd.wire.client import UserInfo
+from raftd.wire.validation import find_access_problem
+
+_Names = str | list[str]
+
+
+class _QuotaDocument(msgspec.Struct, forbid_unknown_fields=True):
+    jobs_per_s: int = 0
+    bytes_per_s: int = 0
+    connections: int = 0
+    tubes: int = 0
+
+
+class _UserDocument(msgspec.Struct, forbid_unknown_fields=True):
+    role: _Names = []
+    tubes: _Names = []
+    grant: dict[str, _Names] = {}
+    deny: dict[str, _Names] = {}
+    quota: _QuotaDocument | None = None
+
+
+class WantedUser(NamedTuple):
+    """A user in the file. `quota` is None if the file has none."""
+
+    grants: list[Grant]
+    quota: Quota | None
+
+
+def read_users(file: str) -> dict[str, WantedUser | None]:
+    """Return the users by name, with None for a user to remove. Raises RaftdError."""
+    from raftd.common.yamlfile import convert_scalars, read_yaml
+
+    raw = read_yaml(file)
+    if not isinstance(raw, dict) or not raw:
+        raise CommandRefused(f"{file} contains no users: expected a mapping of names to users")
+    users: dict[str, WantedUser | None] = {}
+    for name, fields in raw.items():
+        try:
+            if fields == "":  # YAML would read a forgotten value as null
+                raise CommandRefused("has no value: use {} for a user without rights, or null")
+            kind = _UserDocument | None
+            document = msgspec.convert(convert_scalars(fields, kind), kind)
+            users[name] = document and _to_user(name, document)
+        except (CommandRefused, msgspec.ValidationError) as error:
+            raise CommandRefused(f"{file}: user {name!r}: {error}") from None
+    return users
+
+
+def _to_list(names: _Names) -> list[str]:
+    return [names] if isinstance(names, str) else names
+
+
+def _to_user(name: str, document: _UserDocument) -> WantedUser:
+    """Raises CommandRefused."""
+    if document.tubes and not document.role:
+        raise CommandRefused("tubes requires a role")
+    grants = []
+    for role in _to_list(document.role):
+        _check_choice("role", role, roles.ROLES)
+        tubes = _to_list(document.tubes) or roles.find_default_tubes(role, name)
+        grants += roles.find_grants(role, name, tubes)
+    for is_denied, rights in ((False, document.grant), (True, document.deny)):
+        for right, patterns in rights.items():
+            _check_choice("right", right, Right)
+            grants += roles.combine([Right(right)], _to_list(patterns), is_denied)
+    quota = Quota(**msgspec.structs.asdict(document.quota)) if document.quota else None
+    user = WantedUser(list(dict.fromkeys(grants)), quota)
+    if len(user.grants) > MAX_GRANTS_PER_USER:
+        raise CommandRefused(f"has {len(user.grants)} grants: the limit is {MAX_GRANTS_PER_USER}")
+    for change in _plan_user(name, user, None, False):
+        if problem := find_access_problem([change]):
+            raise CommandRefused(problem)
+    return user
+
+
+def _check_choice(kind: str, value: str, choices: Iterable[str]) -> None:
+    if value not in list(choices):
+        raise CommandRefused(f"unknown {kind} {value!r}: must be one of {', '.join(choices)}")
+
+
+def plan_changes(
+    wanted: Mapping[str, WantedUser | None], existing: Iterable[UserInfo], prunes: bool
+) -> dict[str, list[Change]]:
+    """Return the changes for each user who needs any.
+
+    Operators come first, because the cluster must have one after each step.
+    """
+    current = {user.name: user for user in existing}
+    users = {**dict.fromkeys(current if prunes else ()), **wanted}
+
+    def rank(name: str) -> int:
+        user = users[name]
+        return 2 if user is None else Grant(Right.OPERATE, ALL_TUBES) not in user.grants
+
+    names = sorted(users, key=rank)
+    plan = {name: _plan_user(name, users[name], current.get(name), prunes) for name in names}
+    return {name: changes for name, changes in plan.items() if changes}
+
+
+def _plan_user(
+    name: str, wanted: WantedUser | None, current: UserInfo | None, prunes: bool
+) -> list[Change]:
+    """Return a user's changes. Those that restrict access come first, in case the rest fail."""
+    if wanted is None:
+        return [] if current is None else [RemoveUser(name)]
+    grants, quota = (current.grants, current.quota) if current else ([], Quota())
+    added = [grant for grant in wanted.grants if grant not in grants]
+    removed = [grant for grant in grants if prunes and grant not in wanted.grants]
+    new_quota = wanted.quota or (Quota() if prunes else quota)
+    return [
+        *([] if current else [AddUser(name)]),
+        *([] if new_quota == quota else [SetQuota(name, new_quota)]),
+        *(RemoveGrant(name, grant) for grant in removed if not grant.is_denied),
+        *(AddGrant(name, grant) for grant in added if grant.is_denied),
+        *(RemoveGrant(name, grant) for grant in removed if grant.is_denied),
+        *(AddGrant(name, grant) for grant in added if not grant.is_denied),
+    ]
