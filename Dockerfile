@@ -10,6 +10,8 @@ RUN command -v python3 \
    && rm -r /var/lib/apt/lists/*; }
 
 FROM runtime AS build
+# Optional packages for workers that use this image, such as `celery`.
+ARG EXTRAS=
 WORKDIR /src
 COPY setup.py pyproject.toml README.md LICENSE ./
 COPY conf conf
@@ -18,7 +20,7 @@ COPY raftd raftd
 COPY twisted_plugins twisted_plugins
 # Generate twistd's plugin cache, which is not writable at run time, then remove the build tools.
 RUN python3 -m venv /opt/raftd \
- && /opt/raftd/bin/pip install --no-cache-dir . \
+ && /opt/raftd/bin/pip install --no-cache-dir ".${EXTRAS:+[$EXTRAS]}" \
  && /opt/raftd/bin/twistd --help > /dev/null \
  && /opt/raftd/bin/pip uninstall --yes --quiet setuptools pip
 

@@ -49,7 +49,10 @@ setup(
         "raftd": ["py.typed"],
         "raftd.lab.bench": ["layers.json"],
         # Other subdirectories can hold the data and private keys of the examples.
-        "raftd.conf": ["*.yaml", "*.cfg", "kubernetes/*.*", "monitoring/*.*", "systemd/*.*"],
+        "raftd.conf": [
+            *("*.yaml", "*.cfg", "kubernetes/*.*", "monitoring/*.*", "systemd/*.*"),
+            *("helm/*.*", "helm/files/*.*", "helm/templates/*.*"),
+        ],
         "raftd.docs": ["*.md", "reference/*.md", "moved.yaml"],
         "raftd.web": ["page/*"],
     },

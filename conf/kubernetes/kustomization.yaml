@@ -1,4 +1,4 @@
-# Three nodes with TLS. Create the secret raftd-tls first (docs/deployment.md: Kubernetes).
+# Three nodes with TLS. Create the secret raftd-tls first (`raftd docs helm-chart kustomize`).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: default  # also part of the names in raftd.yaml
@@ -12,3 +12,4 @@ configMapGenerator:
 images:
   - name: raftd
     newName: localhost/raftd  # replace with the image that you have pushed
+    newTag: 0.6.0

@@ -1,8 +1,9 @@
-# The configuration of all pods. conf/cluster.yaml documents all settings.
+# Generated from the Helm chart.
+# The configuration of all pods. `raftd docs settings` describes all settings.
 cluster: raftd
 data: /data
 auto_membership: {initial_nodes: 3}
-# 360 MiB, for a container of 2 GiB. If a snapshot exhausts the memory, Kubernetes ends the whole
+# The limit for a container of 2Gi. If a snapshot exhausts the memory, Kubernetes ends the whole
 # container. It therefore needs room for three copies of a queue at 1.5 times this limit, plus
 # 320 MiB and the budget for unsent replies (`raftd docs limits`).
 max_memory_bytes: 377487360
@@ -12,6 +13,7 @@ tls:
   key: /tls/node-{node}.key
   crl: /tls/crl.pem
 # The names of the service for clients, which the certificates also contain.
+load_balancer: raftd-client.default.svc:11301
 http_names:
   - raftd-client
   - raftd-client.default

@@ -1,22 +1,26 @@
+# Generated from the Helm chart.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: raftd
-  labels: {app.kubernetes.io/name: raftd}
+  labels:
+    app.kubernetes.io/name: raftd
 spec:
   serviceName: raftd
-  # Set the number of pods with `kubectl scale`. Applying a value for `replicas` would reset it.
   # No pod becomes ready without a majority, so all pods must start at once.
   podManagementPolicy: Parallel
-  # With this policy, RollingUpdate deletes a pod even if another is not ready. Use rollout.sh.
-  updateStrategy: {type: OnDelete}
+  # An update deletes a pod even if another is not ready. The preStop hook then keeps it running.
+  updateStrategy: {type: RollingUpdate}
   selector:
-    matchLabels: {app.kubernetes.io/name: raftd}
+    matchLabels:
+      app.kubernetes.io/name: raftd
   template:
     metadata:
-      labels: {app.kubernetes.io/name: raftd}
+      labels:
+        app.kubernetes.io/name: raftd
     spec:
       automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 3630
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -30,18 +34,30 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels: {app.kubernetes.io/name: raftd}
+                matchLabels:
+                  app.kubernetes.io/name: raftd
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {app.kubernetes.io/name: raftd}
+            matchLabels:
+              app.kubernetes.io/name: raftd
       containers:
         - name: raftd
           image: raftd
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           command: [raftd]
           args: [serve, --config, /etc/raftd/raftd.yaml, --node, auto]
+          lifecycle:
+            preStop:
+              exec:
+                command: [raftd, member, wait-safe, --config, /etc/raftd/raftd.yaml,
+                          --allow-shutdown, --wait, "3600"]
           ports:
             - {name: line, containerPort: 11300}
             - {name: client, containerPort: 11301}
@@ -57,19 +73,16 @@ spec:
             httpGet: {path: /healthz, port: health}
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 30
           readinessProbe:
             httpGet: {path: /readyz, port: health}
             periodSeconds: 2
             timeoutSeconds: 2
-          # Change max_memory_bytes in raftd.yaml together with the memory limit. A CPU limit would
-          # delay heartbeats.
+          # max_memory_bytes in raftd.yaml must fit the memory limit. A CPU limit would delay
+          # heartbeats.
           resources:
             requests: {cpu: 500m, memory: 2Gi}
             limits: {memory: 2Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: config, mountPath: /etc/raftd, readOnly: true}

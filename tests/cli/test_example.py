@@ -21,11 +21,23 @@ def test_file_is_printed_unchanged():
     assert run("systemd/raftd.yaml").stdout == (ROOT / "conf/systemd/raftd.yaml").read_text()
 
 
-@pytest.mark.parametrize("name", ["missing", "../setup.py", "systemd"])
+@pytest.mark.parametrize("name", ["missing", "../setup.py"])
 def test_unknown_name_is_rejected(name):
     result = run(name)
     assert result.exit_code == 2
     assert "available: " in result.output
+
+
+def test_directory_is_saved_only_to_an_empty_place(tmp_path):
+    assert "use --out" in run("systemd").output
+    assert "--out requires one of helm, " in run("..", "--out", f"{tmp_path}/up").output
+    assert run("helm/", "--out", f"{tmp_path}/chart").exit_code == 0
+    saved, source = (
+        {path.relative_to(top): path.read_bytes() for path in top.rglob("*.*")}
+        for top in (tmp_path / "chart", ROOT / "conf/helm")
+    )
+    assert saved == source
+    assert "is not empty" in str(run("helm", "--out", f"{tmp_path}/chart").exception)
 
 
 def test_keys_and_data_in_a_checkout_are_not_listed(tmp_path, monkeypatch):

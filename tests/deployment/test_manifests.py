@@ -11,8 +11,6 @@ import yaml
 
 from raftd.cli.main import main
 from raftd.config import LISTENERS, load
-from raftd.limits import LIMITS
-from raftd.server.runtime.available_memory import scale_buffers
 from tests.paths import ROOT
 
 CONF = ROOT / "conf"
@@ -71,24 +69,19 @@ def test_stateful_set_has_the_names_ports_and_volumes_of_its_configuration():
         assert {name: getattr(address, name) for name in LISTENERS} == ports
 
 
-def test_container_has_room_for_snapshots_of_the_largest_state():
-    limit_bytes = load(str(CONF / "kubernetes/raftd.yaml")).max_memory_bytes
-    assert limit_bytes is not None, "the default has no margin for the allowances"
-    (container,) = read_manifest("statefulset.yaml")["spec"]["template"]["spec"]["containers"]
-    container_bytes = int(container["resources"]["limits"]["memory"].removesuffix("Gi")) << 30
-    reply_bytes = scale_buffers(LIMITS, limit_bytes).unsent_bytes
-    assert 3 * 1.5 * limit_bytes + (320 << 20) + reply_bytes <= container_bytes
-
-
 def test_applying_the_base_keeps_the_number_of_pods():
     assert "replicas" not in read_manifest("statefulset.yaml")["spec"]
     assert "replicas" not in read_manifest("kustomization.yaml")
 
 
-def test_pods_start_together_and_are_replaced_only_within_the_disruption_budget():
+def test_pods_start_together_and_stop_only_when_that_is_safe():
     spec, budget = (
         read_manifest(f"{name}.yaml")["spec"] for name in ("statefulset", "disruption-budget")
     )
     assert spec["podManagementPolicy"] == "Parallel"
-    assert spec["updateStrategy"] == {"type": "OnDelete"}
+    assert spec["updateStrategy"] == {"type": "RollingUpdate"}
+    hook = spec["template"]["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    options = main.commands[hook[1]].commands[hook[2]].make_context(hook[2], hook[3:]).params
+    assert options["wait"] < spec["template"]["spec"]["terminationGracePeriodSeconds"]
+    assert spec["selector"] == {"matchLabels": {"app.kubernetes.io/name": "raftd"}}  # immutable
     assert budget == {"maxUnavailable": 1, "selector": spec["selector"]}

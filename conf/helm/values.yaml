@@ -1,0 +1,80 @@
+# `raftd docs kubernetes` is the guide to this chart.
+
+image:
+  # Required: the image that you have built and pushed, without its tag.
+  repository: ""
+  # The default is the version of the chart.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets for the registry.
+  pullSecrets: []
+
+# The number of nodes: 3, 5 or 7. Remove at most two at a time. 0 stops the cluster.
+replicas: 3
+# The memory of each node, in Mi or Gi. The queue can use about a fifth of it.
+memory: 2Gi
+# The CPU request of each node. There is no limit, because it would delay heartbeats.
+cpu: 500m
+# The volume of each node. Kubernetes rejects changes after the installation.
+storage:
+  size: 20Gi
+  # The default is the cluster's default storage class.
+  className: ""
+
+# The applications. Each gets the Secret RELEASE-user-NAME, and has the fields of
+# `raftd user apply`:
+#   - {name: shop, role: celery}
+#   - {name: mailer, role: worker, tubes: ["mail*"], quota: {connections: 50}}
+users: []
+# The policies of tubes, as for `raftd tube apply`:
+#   mail: {max_attempts: 5, dead_letter: mail.dead}
+policies: {}
+# Whether to remove the users, grants, quotas and policies that are not in these values.
+prune: false
+
+# Further settings of the nodes (`raftd docs settings`), such as max_job_size.
+config: {}
+# Further host names of the HTTP API and the dashboard, such as the name of an ingress.
+httpNames: []
+clusterDomain: cluster.local
+
+tls:
+  # Whether cert-manager issues and renews the certificates. With auto, it does if it is installed.
+  certManager: auto
+  # The lifetime of the certificates of nodes and users.
+  days: 365
+  # Without cert-manager: when a job renews them.
+  schedule: "17 3 * * 0"
+
+backup:
+  enabled: false
+  # Required: the name of your PersistentVolumeClaim for the backups.
+  claim: ""
+  schedule: "0 */6 * * *"
+  keep: 28
+
+# A PodMonitor and a PrometheusRule for the Prometheus Operator.
+podMonitor:
+  enabled: false
+  interval: 15s
+  # The labels by which your Prometheus selects both resources.
+  labels: {}
+
+networkPolicy:
+  enabled: false
+  # The peers that can reach the client listeners, as in a NetworkPolicy. Include Prometheus.
+  clients:
+    - podSelector: {}
+
+# With required, each node has a machine of its own. Use preferred only for a trial on one machine.
+antiAffinity: required
+# These apply to all pods of the chart.
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+# The user and group of all pods. Set it to null where the cluster assigns them, as OpenShift does.
+runAs: 10001
+# How long a stopping pod waits until the other nodes can form a quorum without it.
+stopTimeoutSeconds: 3600
