@@ -26,6 +26,9 @@ client:
   wait-search-and-cancel: client-behavior#wait-search-and-cancel
   workers: workers
 
+cluster-behavior:
+  kubernetes: helm-chart#helm-chart
+
 dashboard:
   groups-and-parents: alerts#groups-and-parents
   jobs: alerts#jobs
@@ -34,6 +37,7 @@ dashboard:
   tubes: alerts#tubes
 
 deployment:
+  kubernetes: kubernetes#kubernetes
   one-address-with-haproxy: cluster-behavior#one-address-with-haproxy
   other-ways-to-install: cluster-behavior#installation
   upgrade-from-the-base-of-version-02: versions#upgrade-from-the-kubernetes-base-of-version-02

@@ -14,7 +14,7 @@ _INSTALL = Step(skip="it needs a package index; .ci/run installs raftd and its e
 _TESTS = Step(skip="it runs tests or checks, which .ci/run runs")
 _SERVER = Step(skip="it needs a server with SSH and systemd; tests/deployment checks the units")
 _DOCKER = Step(skip="it needs Docker; .ci/image builds and runs the image with buildah")
-_KUBERNETES = Step(skip="it needs Kubernetes; tests/processes/membership runs the pods")
+_KUBERNETES = Step(skip="it needs Kubernetes; tests/kubernetes runs it")
 _REGAIN = Step(skip="tests/processes/auth/test_regain_access.py runs it")
 _BENCHMARK = Step(skip="it takes minutes; tests/bench runs shorter benchmarks")
 _FAILURE = Step(skip="it needs a seed that fails")
@@ -106,8 +106,6 @@ STEPS: dict[str, dict[str, Step]] = {
         "raftd init operator --config /etc": Step(replace={"/etc/raftd": "."}),
         "raftd put mail hello --url": Step(replace={"raftd put": "! raftd put"}),
         "docker": _DOCKER,
-        "kubectl": _KUBERNETES,
-        "sh kubernetes/rollout.sh": _KUBERNETES,
     },
     "docs/django.md": {
         "pip install": _INSTALL,
@@ -274,6 +272,7 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/upgrades.md": {
         "raftd backup": Step(before="start_tls_cluster", replace=_INSTALLED_FILE),
+        "raftd member": Step(replace={"--config /etc/raftd/raftd.yaml": "a -c cluster.yaml"}),
         "systemctl": _SERVER,
         "rm -rf build": _INSTALL,
         "raftd status": Step(
@@ -285,6 +284,7 @@ STEPS: dict[str, dict[str, Step]] = {
         "raftd init": Step(before="start_tls_cluster"),
         "raftd user add": Step(after="""MAILER_URL=$(grep -o "raftds://[^']*" $OUTPUT)"""),
         "raftd put mail hello": Step(replace={"raftd put": "! raftd put"}),
+        "raftd user apply": Step(before="save_files users"),
     },
     "docs/reference/access.md": {
         "raftd tls init --directory new": Step(
@@ -297,7 +297,6 @@ STEPS: dict[str, dict[str, Step]] = {
         **dict.fromkeys(("raftd backup rescue", "mv data/1", "raftd restore rescue"), _REGAIN),
     },
     "docs/reference/cluster-behavior.md": {
-        "kubectl": _KUBERNETES,
         **dict.fromkeys(("apt-get", "cp haproxy", "cp -rT", "ln -s", "systemctl"), _PROXY),
         "twistd": Step(
             before="configure_insecure 10.0.0.{1,2,3}",
@@ -311,7 +310,9 @@ STEPS: dict[str, dict[str, Step]] = {
             before="configure_insecure 10.0.0.{1..5}; serve --config cluster.yaml --node 5"
         ),
     },
-    "docs/reference/versions.md": {"kubectl": _KUBERNETES},
+    "docs/kubernetes.md": {"": _KUBERNETES, "docker": _DOCKER},
+    "docs/reference/helm-chart.md": {"": _KUBERNETES},
+    "docs/reference/versions.md": {"kubectl": Step(skip="it needs a cluster of version 0.2")},
     "docs/workers.md": {
         """raftd put mail '{"to": "ada""": Step(before="start_guide workers"),
         "raftd work": Step(

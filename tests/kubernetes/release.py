@@ -1,0 +1,205 @@
+"""The events in the life of a release. Each follows the manual."""
+
+from __future__ import annotations
+
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import yaml
+
+from tests.kubernetes.harness import CONFIG, find_yaml, wait_until
+from tests.kubernetes.ledger import LOAD_MACHINE, Ledger
+from tests.kubernetes.load import TUBE
+
+CREDENTIALS = "/run/secrets/raftd"
+#: Seconds in which all pods must stop together.
+MAX_SHUTDOWN_S = 60
+
+
+def save_files(namespace, **values):
+    """Save the files of the guide, with further values."""
+    values = yaml.safe_load(find_yaml("Install the chart")) | values
+    (namespace.directory / "values.yaml").write_text(yaml.safe_dump(values))
+    (namespace.directory / "shop.yaml").write_text(find_yaml("Run a Celery task"))
+
+
+def _find_user_file(key):
+    return {("producer", f"{CREDENTIALS}/{key}"): ("raftd-user-shop", key)}
+
+
+class Release:
+    def __init__(self, namespace, random):
+        self.namespace, self.run, self.follow = namespace, namespace.run, namespace.follow
+        self._random = random
+        self._values = {}
+        save_files(namespace)
+        self.follow("Install the chart")
+        self.follow("Run a Celery task")
+        self.follow("Check the cluster")
+        self.authority = self.read_authority()
+        self.ledger = Ledger(namespace)
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        claim = {"kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}, "spec": spec}
+        namespace.apply({"apiVersion": "v1", **claim})
+        self._change(networkPolicy={"enabled": True}, **yaml.safe_load(find_yaml("Back up")))
+
+    def read_authority(self):
+        return self.namespace.read_secret("raftd-authority", "tls.key")
+
+    def measure_memory(self):
+        """Return the resident size of each node in MiB."""
+        status = self.run("for n in 0 1 2; do kubectl exec raftd-$n -- cat /proc/1/status; done")
+        return [int(size) >> 10 for size in re.findall(r"VmRSS:\s*(\d+)", status)]
+
+    def _change(self, **values):
+        self._values |= values
+        save_files(self.namespace, **self._values)
+        self.follow("Change the values")
+
+    def _list_pods(self, field):
+        pods = self.namespace.get("pods --selector app.kubernetes.io/component=node")["items"]
+        return {pod["metadata"]["name"]: (pod["metadata"] | pod["spec"]).get(field) for pod in pods}
+
+    def _choose_pod(self, names=("raftd-0", "raftd-1", "raftd-2")):
+        """Return a pod and its machine."""
+        machines = self._list_pods("nodeName")
+        pod = self._random.choice([name for name in names if machines[name] != LOAD_MACHINE])
+        return pod, machines[pod]
+
+    @contextmanager
+    def _replacing_all_pods(self):
+        before = set(self._list_pods("uid").values())
+        yield
+        assert not before & set(self._list_pods("uid").values())
+
+    def _with_a_pod_down(self, update):
+        """Start an update, which deletes raftd-2 first, while another pod cannot be scheduled."""
+        pod, machine = self._choose_pod(("raftd-0", "raftd-1"))
+        self.run(f"kubectl cordon {machine}; kubectl delete pod {pod}")
+        with ThreadPoolExecutor() as threads:
+            running = threads.submit(update)
+            try:
+                wait_until(lambda: self._list_pods("deletionTimestamp")["raftd-2"], "a deletion")
+                time.sleep(20)  # a pod that did not wait would stop the queue for this time
+                status = self.namespace.try_run(f"kubectl exec raftd-2 -- raftd status {CONFIG}")
+                assert "is waiting to stop" in status.stdout, status
+            finally:
+                self.run(f"kubectl uncordon {machine}")
+            running.result()
+
+    def upgrade(self):
+        values = yaml.safe_load(find_yaml("Change the values"))
+        values["config"]["max_job_size"] += self._random.randrange(1 << 20)
+        with self._replacing_all_pods():
+            self._change(**values)
+        assert "shop.mail.dead" in self.run("kubectl exec producer -- raftd tube show shop.mail")
+
+    def upgrade_with_a_pod_down(self):
+        self._with_a_pod_down(self.upgrade)
+
+    def restart(self):
+        with self._replacing_all_pods():
+            self.follow("Restart the nodes")
+
+    def restart_with_a_pod_down(self):
+        self._with_a_pod_down(self.restart)
+
+    def roll_back(self):
+        """Upgrade to an image that does not exist."""
+        self.run("helm upgrade raftd ./chart --values values.yaml --set image.tag=missing")
+        wait_until(lambda: "ImagePull" in self.run("kubectl get pods"), "a pod cannot start")
+        self.follow("Roll back")
+
+    def delete_two_pods(self):
+        self.run("kubectl delete pod raftd-1 raftd-2")
+
+    def drain(self):
+        self.follow("Drain a machine", {"MACHINE": self._choose_pod()[1]})
+
+    def scale(self):
+        for count in (5, 3):
+            self._change(replicas=count)
+            self.namespace.wait_for_voters(count)
+
+    def _replace_volume(self, pod, voters):
+        self.follow("Replace a lost machine or volume", {"raftd-1": pod})
+        wait_until(lambda: self.namespace.wait_for_voters(3) != voters, "the node is replaced")
+
+    def lose_machine(self):
+        (pod, machine), voters = self._choose_pod(), self.namespace.wait_for_voters(3)
+        self.namespace.cluster("stop", machine[-1])
+        # The Service still sends a third of the connections to the lost pod.
+        self.run("kubectl exec producer -- sh -ec 'for n in $(seq 10); do raftd member list; done'")
+        self.run(f"kubectl wait node {machine} --for condition=Ready=Unknown --timeout 3m")
+        self._replace_volume(pod, voters)
+        self.namespace.cluster("start", machine[-1])
+        self.run(f"kubectl wait node {machine} --for condition=Ready --timeout 3m")
+
+    def lose_volume(self):
+        self._replace_volume(self._choose_pod()[0], self.namespace.wait_for_voters(3))
+
+    def _renew(self, files):
+        """Renew the certificates, and wait for `files`: the Secret and key of a pod's path."""
+        before = [self.namespace.read_secret(*source) for source in files.values()]
+        self.follow("Renew now")
+        for (file, source), old in zip(files.items(), before, strict=True):
+            new = self.namespace.read_secret(*source)
+            assert new != old
+            self.namespace.wait_for_file(*file, new)
+
+    def renew(self):
+        files = {
+            (f"raftd-{n - 1}", f"/tls/node-{n}.pem"): (f"raftd-node-{n}", "tls.crt")
+            for n in (1, 2, 3)
+        }
+        self._renew(files | _find_user_file("tls.crt"))
+        for pod, _ in files:
+            log = f"kubectl logs {pod} --since 4m"
+            wait_until(lambda log=log: "loaded new certificates" in self.run(log), "a reload")
+        self.run("kubectl exec producer -- raftd user whoami")
+
+    def replace_stolen_key(self):
+        self.run(f"kubectl exec producer -- cp -rLT {CREDENTIALS} /dev/shm/stolen")
+        self.follow("Replace a stolen key")
+        files = {(f"raftd-{n}", "/tls/crl.pem"): ("raftd-authority", "crl.pem") for n in range(3)}
+        self._renew(files | _find_user_file("tls.key"))
+        url = f"$(echo $RAFTD_URL | sed s,{CREDENTIALS},/dev/shm/stolen,g)"
+        thief = f"kubectl exec producer -- sh -c 'raftd user whoami --url \"{url}\"'"
+        wait_until(lambda: "revoked" in self.namespace.try_run(thief).stderr, "a refusal")
+
+    def restore(self):
+        """The backup has jobs that no worker has run."""
+        self.run(f"kubectl exec producer -- raftd tube pause {TUBE}")
+        paused_s = time.time()
+        wait_until(lambda: len(self.ledger.read("put", paused_s)) > 30, "jobs are waiting")
+        with self.ledger.stopped_producer():
+            self.follow("Back up")
+            self.follow("Fetch the backup")
+            self.follow("Replace the data")
+            self.run("kubectl delete job backup-now; kubectl exec raftd-0 -- rm jobs.raftd")
+        assert 1 in self.namespace.wait_for_voters(3)
+        self.run(f"kubectl exec producer -- raftd tube resume {TUBE}")
+
+    def reinstall(self):
+        self.run(f"kubectl exec producer -- raftd tube pause {TUBE}")
+        self.follow("Uninstall")
+        self.run(f"kubectl wait pod raftd-{{0,1,2}} --for delete --timeout {MAX_SHUTDOWN_S}s")
+        self.follow("Install the chart", only=slice(1, None))
+        self.run(f"kubectl exec producer -- raftd tube resume {TUBE}")
+
+    def scale_to_zero(self):
+        self.run("helm upgrade raftd ./chart --values values.yaml --set replicas=0")
+        self.run(f"kubectl wait pod raftd-{{0,1,2}} --for delete --timeout {MAX_SHUTDOWN_S}s")
+        self._change()
+
+
+#: The events, and whether each is planned, so that the queue must not pause for long.
+EVENTS = {
+    **dict.fromkeys(("upgrade", "upgrade_with_a_pod_down", "roll_back"), True),
+    **dict.fromkeys(("restart", "restart_with_a_pod_down", "delete_two_pods", "drain"), True),
+    **dict.fromkeys(("scale", "renew"), True),
+    **dict.fromkeys(("lose_machine", "lose_volume", "replace_stolen_key"), False),
+    **dict.fromkeys(("restore", "reinstall", "scale_to_zero"), False),
+}
