@@ -38,7 +38,7 @@ def _fail(reason: str) -> NoReturn:
     UsageError is not used, because twistd would also print the full usage text.
     """
     from raftd.server.runtime.log_format import escape
-    from raftd.server.runtime.systemd import is_journal
+    from raftd.system.systemd import is_journal
 
     # twistd may have redirected sys.stderr to its log
     stream = sys.__stderr__
@@ -70,7 +70,7 @@ class Options(usage.Options):
         self.find_changes: Callable[[], list[str]] | None = None
 
     def postOptions(self) -> None:
-        if sys.platform != "linux" and not self["check"]:
+        if sys.platform == "win32" and not self["check"]:
             _fail(describe_linux_requirement("a node"))
         try:
             self._configure_log()

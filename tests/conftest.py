@@ -26,7 +26,7 @@ from raftd.testing.local_cluster import LocalNode
 from tests import forks
 
 _SLOW = (
-    *("bench", "chaos", "client", "frameworks", "processes", "sim", "testing", "work"),
+    *("bench", "chaos", "client", "frameworks", "processes", "sim", "system", "testing", "work"),
     *("common/test_addresses.py", "deployment/test_container.py"),
     *("cli/test_commands.py", "cli/offline/test_data_directories.py"),
     *("cli/queue/test_console.py", "cli/queue/test_jobs.py", "cli/jobs"),

@@ -15,7 +15,7 @@ from tests.modules import MODULES, list_nodes, parse
 from tests.paths import ROOT
 
 #: The parts of raftd that every package can import.
-COMMON = ("raftd.common", "raftd.errors", "raftd.limits")
+COMMON = ("raftd.common", "raftd.errors", "raftd.limits", "raftd.system")
 _NODE = "node raft jobs schema storage wire"
 _CLIENT = "wire schema"
 _LOCAL_CLUSTERS = "testing lab.secure_cluster lab.workload"
@@ -23,6 +23,8 @@ _LOCAL_CLUSTERS = "testing lab.secure_cluster lab.workload"
 #: import, and whether it can import Twisted.
 _RULES: dict[str, tuple[str, bool]] = {
     **dict.fromkeys(("common", "errors", "limits", "config", "schema", "raft"), ("", False)),
+    "system": ("", False),
+    "system.reactor": ("", True),
     "pki": ("config", False),
     "pki.certificate_loader": ("config pki", True),
     "jobs": ("schema", False),
@@ -163,10 +165,36 @@ def test_pure_packages_do_not_use_clocks_files_sockets_or_global_random_numbers(
     path = MODULES[module]
     for imported in find_imports(path):
         assert imported.split(".")[0] not in IMPURE_MODULES, f"{module} imports {imported}"
+        assert not is_in(imported, "raftd.system"), f"{module} imports {imported}"
     text = path.read_text()
     assert not re.search(r"\.(now|utcnow|today)\(", text), f"{module} reads the time"
     assert "random." not in text.replace("self._random.", ""), f"{module} uses the global random"
     assert not re.search(r"\bopen\(", text.replace("_open(", "")), f"{module} opens a file"
+
+
+#: Names and strings that only Linux has, or that mean something else on macOS.
+_LINUX_ONLY = re.compile(
+    r"""f(data)?sync | posix_f\w+ | POSIX_FADV_\w+ | sched_\w+ | memfd_\w+ | pidfd_\w+ | eventfd\w*
+    | pipe2 | prctl | prlimit | ioctl | ctypes | ru_maxrss | \w+xattr | linux | darwin
+    | \S*(epoll|EPOLL|EPoll)\w* | POLLRDHUP | O_(DIRECT|NOATIME|PATH|TMPFILE) | CLOCK_BOOTTIME
+    | TCP_(?!NODELAY)[A-Z_]+ | SO_(PEERCRED|REUSEPORT) | RLIMIT_(?!AS|NOFILE)\w+ | setrlimit
+    | /(proc|sys|dev/shm)(/.*)? | 127\.0\.0\.(?!1$)\d+""",
+    re.VERBOSE,
+)
+
+
+def test_only_the_system_package_and_the_lab_use_interfaces_of_linux():
+    exempt = ("raftd.system", "raftd.lab.bench", "raftd.lab.chaos")
+    found = {
+        (module, name)
+        for module, path in MODULES.items()
+        if not any(is_in(module, package) for package in exempt)
+        for node in list_nodes(path)
+        if isinstance(node, ast.Attribute | ast.alias | ast.ImportFrom | ast.Constant)
+        for _, name in ast.iter_fields(node)
+        if isinstance(name, str) and _LINUX_ONLY.fullmatch(name)
+    }
+    assert not found
 
 
 def test_imports_have_no_cycles():

@@ -21,10 +21,13 @@ from tests.modules import MODULES, parse
 
 #: The module of raftd, the class or module of the dependency, and the attributes or keys.
 USED = [
-    (
-        "raftd.server.runtime.reactor",
-        "twisted.internet.epollreactor:EPollReactor",
-        ("_doReadOrWrite", "_poller", "_selectables", "doPoll", "timeout"),
+    *(
+        (module, f"twisted.internet.{reactor}", names)
+        for reactor in ("epollreactor:EPollReactor", "pollreactor:PollReactor")
+        for module, names in (
+            ("raftd.server.runtime.reactor", ("_doReadOrWrite", "_selectables", "timeout")),
+            ("raftd.system.reactor", ("_poller",)),
+        )
     ),
     (
         "raftd.server.runtime.sockets",
@@ -145,8 +148,8 @@ def find_private_names(module, own):
         elif isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
             if node.func.id in ("getattr", "hasattr") and isinstance(node.args[1], ast.Constant):
                 found.add(node.args[1].value)
-        elif isinstance(node, ast.ClassDef) and node in tree.body and node.bases:
-            class_ = getattr(importlib.import_module(module), node.name)
+        elif isinstance(node, ast.ClassDef) and node.bases:
+            class_ = getattr(importlib.import_module(module), node.name, object)
             for base in filter(is_dependency, class_.__mro__):
                 found |= find_own_names(node) & find_class_names(base)
     return set(filter(is_private, found)) - DOCUMENTED - {"__future__"}

@@ -16,6 +16,7 @@ from raftd.errors import CorruptionError
 from raftd.storage.bodies import BodyFile
 from raftd.storage.filesystem import FileSystem, RealFileSystem
 from raftd.storage.snapshots import Meta, SnapshotReader
+from raftd.system import files
 
 #: Number of bytes of a body file that are copied at a time.
 COPY_BYTES = 1 << 20
@@ -86,7 +87,7 @@ def write_backup(
             for part in parts if passphrase is None else encrypt(parts, passphrase):
                 file.write(part)
             file.flush()
-            os.fsync(file.fileno())
+            files.sync(file.fileno())
         meta = _verify(
             fs if passphrase is None else EncryptedFiles(temporary, passphrase), temporary, on_step
         )

@@ -56,11 +56,12 @@ from raftd.cli.testing.sim import sim
 from raftd.common import exit_signals
 from raftd.common.diagnostics import handle_errors
 from raftd.errors import CommandRefused, describe_linux_requirement
+from raftd.system import IS_LINUX
 
-#: Commands that start nodes or write to data directories. `serve` has its own check.
-_LINUX_COMMANDS = ("restore", "recover", "bench", "chaos", "demo")
+#: Commands whose code in `raftd/lab` uses the interfaces of Linux.
+_LINUX_COMMANDS = ("bench", "chaos")
 #: Commands that need the file locks or signals of Unix.
-_UNIX_COMMANDS = ("serve", "backup", "log", "sim")
+_UNIX_COMMANDS = ("serve", "demo", "backup", "restore", "recover", "log", "sim")
 
 
 class _Main(click.Group):
@@ -155,7 +156,7 @@ def _disable(command: click.Command, path: str, names: tuple[str, ...]) -> None:
         _disable(subcommand, f"{path} {name}".lstrip(), names)
 
 
-if sys.platform != "linux":
+if not IS_LINUX:
     _disable(main, "", _LINUX_COMMANDS + (_UNIX_COMMANDS if sys.platform == "win32" else ()))
 _add_alias("transfer", leader.commands["transfer"])
 _add_alias("scale", bench.commands["capacity"])

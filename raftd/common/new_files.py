@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from raftd.errors import CommandRefused
+from raftd.system import files
 
 
 def check_does_not_exist(path: str) -> None:
@@ -20,7 +21,7 @@ def write_secret(path: str, secret: str) -> None:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(f"{secret}\n".encode())
             file.flush()
-            os.fsync(file.fileno())
+            files.sync(file.fileno())
     except OSError as error:
         raise CommandRefused(
             f"cannot write {path}: {error.strerror}. Nothing was changed"

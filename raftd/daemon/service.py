@@ -53,6 +53,7 @@ from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.slot_directories import mark_removed
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity
+from raftd.system.processes import find_boot_clock
 from raftd.web.application import WebApplication
 
 #: Seconds that a graceful shutdown waits for the leadership transfer before waiting for the disk.
@@ -69,11 +70,7 @@ _EXIT_FATAL = 70  # EX_SOFTWARE from sysexits.h
 
 def boot_clock() -> BootClock:
     """Return this machine's boot clock, or NO_BOOT_CLOCK if the kernel provides no boot id."""
-    try:
-        with open("/proc/sys/kernel/random/boot_id") as file:
-            return BootClock(file.read().strip(), partial(time.clock_gettime, time.CLOCK_BOOTTIME))
-    except OSError:
-        return NO_BOOT_CLOCK
+    return BootClock(*found) if (found := find_boot_clock()) else NO_BOOT_CLOCK
 
 
 class RaftdService(service.MultiService):

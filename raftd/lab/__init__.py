@@ -6,7 +6,7 @@
   (`raftd chaos`).
 - `bench/` measures raftd and other queues (`raftd bench`).
 
-`chaos/` and `bench/` start their nodes with `raftd.testing.local_cluster`, which the pytest plugin
-also uses. `secure_cluster.py` adds TLS and a user to such a cluster, and `workload.py` provides
-simple producers and workers.
+`chaos/` and `bench/` run only on Linux. They start their nodes with `raftd.testing.local_cluster`,
+which the pytest plugin also uses. `secure_cluster.py` adds TLS and a user to such a cluster, and
+`workload.py` provides simple producers and workers.
 """

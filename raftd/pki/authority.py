@@ -34,6 +34,7 @@ from raftd.pki.revocations import (
     key_hash_extension,
 )
 from raftd.pki.uris import node_uri, user_uri
+from raftd.system import files
 
 #: Certificates are backdated by this much to allow for clock skew.
 _CLOCK_TOLERANCE = timedelta(hours=1)
@@ -312,7 +313,7 @@ def write(path: Path, data: bytes, is_secret: bool = False) -> None:
         ) as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            files.sync(file.fileno())
         new.replace(path)
     except OSError as error:
         raise RaftdError(f"cannot write {path}: {error.strerror}") from None

@@ -9,9 +9,8 @@ from __future__ import annotations
 import os
 import shlex
 import ssl
-import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -35,6 +34,7 @@ from raftd.pki.handshake import (
 from raftd.pki.pem import read_certificates, read_crls, read_private_key
 from raftd.pki.revocations import CertificateId, Revocations, identify
 from raftd.pki.uris import find_node, find_user, is_node, node_uri
+from raftd.system.files import provide_path
 
 _PEM = serialization.Encoding.PEM
 #: Ciphers for TLS 1.2 with forward secrecy and authenticated encryption, as in TLS 1.3.
@@ -246,7 +246,7 @@ class Certificates:
                 f"{files.key}: private key does not match the certificate {files.certificate}"
             )
 
-        # The key is encrypted in case `_as_file` writes it to a disk.
+        # The key is encrypted in case `provide_path` writes it to a disk.
         password = os.urandom(32).hex().encode()
         encryption = serialization.BestAvailableEncryption(password)
         identity = [certificate.public_bytes(_PEM) for certificate in (leaf, *intermediates)]
@@ -265,9 +265,10 @@ class Certificates:
             if is_server:
                 new.num_tickets = 0
                 new.set_alpn_protocols(["http/1.1"])
-            with _as_file(identity) as path:
+            # `ssl` accepts only paths, and the original files may have changed since their check.
+            with provide_path(b"".join(identity)) as path:
                 new.load_cert_chain(path, password=password)
-            with _as_file(trusted) as path:
+            with provide_path(b"".join(trusted)) as path:
                 new.load_verify_locations(path)
             if revoked:
                 new.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
@@ -329,23 +330,6 @@ def _find_authorities_without_list(
     exempt = {crl.issuer for crl in lists}
     exempt |= {ca.issuer for ca in (*authorities, *intermediates) if ca.issuer != ca.subject}
     return [ca.subject.rfc4514_string() for ca in authorities if lists and ca.subject not in exempt]
-
-
-@contextmanager
-def _as_file(parts: list[bytes]) -> Iterator[str]:
-    """Provide a path to the data. `ssl` accepts only paths, and the original files may have changed
-    since they were checked."""
-    if hasattr(os, "memfd_create"):
-        with open(os.memfd_create("tls"), "wb") as file:
-            file.writelines(parts)
-            file.flush()
-            yield f"/proc/self/fd/{file.fileno()}"
-    else:  # `raftd tls check` also runs on macOS and Windows
-        with tempfile.TemporaryDirectory() as directory:
-            path = os.path.join(directory, "tls.pem")
-            with open(path, "wb") as file:
-                file.writelines(parts)
-            yield path
 
 
 def _read_protected_key(path: str) -> PrivateKeyTypes:

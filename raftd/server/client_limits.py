@@ -7,7 +7,6 @@ node handles ticks and peer messages, so that client load cannot depose a leader
 
 from __future__ import annotations
 
-import resource
 import select
 from collections import Counter, OrderedDict
 from typing import Any, Protocol
@@ -16,10 +15,11 @@ from twisted.logger import Logger
 
 from raftd.common.addresses import is_loopback
 from raftd.common.clock import Clock
-from raftd.limits import MAX_DESCRIPTORS
 from raftd.server.reply_budget import ReplyBudget, ReplyConnection
 from raftd.server.runtime.reactor import find_call_soon
 from raftd.server.runtime.sockets import source_key
+from raftd.system.processes import adjust_descriptor_limit
+from raftd.system.sockets import GONE_EVENTS, HANG_UP_EVENT
 
 #: Rate limit for logging refused clients: lines per source address per period, the period in
 #: seconds, and the number of addresses tracked separately. All other addresses share one limit.
@@ -345,9 +345,9 @@ class ConnectionLimiter:
             )
             if descriptor >= 0:
                 by_descriptor[descriptor] = connection
-                poll.register(descriptor, select.POLLRDHUP)
+                poll.register(descriptor, HANG_UP_EVENT)
         for descriptor, event in poll.poll(0):
-            by_descriptor[descriptor].hung_up(bool(event & (select.POLLHUP | select.POLLERR)))
+            by_descriptor[descriptor].hung_up(bool(event & GONE_EVENTS))
 
     # -- log ----------------------------------------------------------------------------------
 
@@ -358,10 +358,4 @@ class ConnectionLimiter:
 
 def max_client_connections() -> int:
     """Raise the open file limit as far as possible, and return the resulting connection limit."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = MAX_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, MAX_DESCRIPTORS)
-    if soft != resource.RLIM_INFINITY and soft < limit:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-        soft = limit
-    allowed = MAX_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
-    return max(MIN_CLIENTS, allowed - RESERVED_DESCRIPTORS)
+    return max(MIN_CLIENTS, adjust_descriptor_limit() - RESERVED_DESCRIPTORS)

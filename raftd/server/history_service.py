@@ -28,6 +28,7 @@ from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.periodic import repeat
 from raftd.server.runtime.slices import run_in_slices
 from raftd.storage.disk_worker import Worker
+from raftd.system import files
 
 FILE_NAME = "history"
 #: Seconds between saves. A large history is saved less often, to limit the average write rate.
@@ -128,7 +129,7 @@ class HistoryService(MultiService):
 
     def _replace(self) -> None:
         with open(self._new_path, "rb") as file:
-            os.fdatasync(file.fileno())
+            files.sync_data(file.fileno())
         os.replace(self._new_path, self._path)
 
     def _remove_new_file(self) -> None:

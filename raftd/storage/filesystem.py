@@ -15,8 +15,11 @@ from contextlib import closing, suppress
 from typing import Protocol
 
 from raftd.errors import DirectoryLocked
+from raftd.system import files
 
 _NO_LIMIT = 1 << 62
+#: Names that the file system and the Finder of macOS create. They do not count as a node's data.
+_FOREIGN_NAMES = frozenset({"lost+found", ".DS_Store"})
 _TEMPORARY_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
     | {errno.EAGAIN, errno.EINTR, errno.EBUSY, errno.ETIMEDOUT}
@@ -73,7 +76,7 @@ class FileSystem(Protocol):
         """Return up to `size` bytes, fewer at the end of the file."""
 
     def read_uncached(self, path: str, offset: int, size: int) -> bytes:
-        """Like `read_at`, but read written data from the disk, and leave it out of the cache."""
+        """Like `read_at`, but on Linux, read written data from the disk and do not cache it."""
 
     def size(self, path: str) -> int:
         """Return the size of a file in bytes."""
@@ -196,15 +199,15 @@ class RealFile:
             written += os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
 
     def sync(self) -> None:
-        os.fdatasync(self._descriptor)
+        files.sync_data(self._descriptor)
 
     def evict(self) -> None:
         with suppress(OSError):  # `sync` reports write errors
-            os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+            files.evict(self._descriptor)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._descriptor, size)
-        os.fsync(self._descriptor)
+        files.sync(self._descriptor)
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -266,8 +269,7 @@ class RealFileSystem:
         os.close(self._locks.pop(path))
 
     def names(self, path: str) -> list[str]:
-        # `lost+found` belongs to the file system, so it must not count as a node's data.
-        return sorted(set(os.listdir(path)) - {"lost+found"}) if os.path.isdir(path) else []
+        return sorted(set(os.listdir(path)) - _FOREIGN_NAMES) if os.path.isdir(path) else []
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)
@@ -283,9 +285,9 @@ class RealFileSystem:
 
     def read_uncached(self, path: str, offset: int, size: int) -> bytes:
         with open(path, "rb", buffering=0) as file:
-            os.posix_fadvise(file.fileno(), offset, size, os.POSIX_FADV_DONTNEED)
+            files.evict(file.fileno(), offset, size)
             data = os.pread(file.fileno(), size, offset)
-            os.posix_fadvise(file.fileno(), offset, size, os.POSIX_FADV_DONTNEED)
+            files.evict(file.fileno(), offset, size)
             return data
 
     def size(self, path: str) -> int:
@@ -304,7 +306,7 @@ class RealFileSystem:
             file.truncate(size)
 
     def remove(self, path: str) -> None:
-        os.unlink(path)
+        files.remove(path)
 
     def remove_directory(self, path: str) -> None:
         shutil.rmtree(path)
@@ -318,7 +320,7 @@ class RealFileSystem:
     def sync_directory(self, path: str) -> None:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(descriptor)
+            files.sync(descriptor)
         finally:
             os.close(descriptor)
 

@@ -22,6 +22,7 @@ import yaml
 from raftd.client.tls import TlsFiles
 from raftd.common import exit_signals
 from raftd.errors import LocalError, NoReply
+from raftd.system import IS_LINUX
 from raftd.testing.node_stats import fetch_stats
 
 #: Command that runs twistd with this Python interpreter.
@@ -35,7 +36,7 @@ _LOG_TAIL_LINES = 5
 
 #: Maximum number of reserved ports. When the limit is exceeded, the oldest port is released.
 RESERVED_PORTS = 500
-_reserved: deque[socket.socket] = deque(maxlen=RESERVED_PORTS)
+_reserved: deque[tuple[int, socket.socket]] = deque(maxlen=RESERVED_PORTS)
 
 _T = TypeVar("_T")
 
@@ -44,23 +45,30 @@ _T = TypeVar("_T")
 def _release_ports() -> None:
     """Close the reserved sockets, which would otherwise cause a ResourceWarning."""
     while _reserved:
-        _reserved.pop().close()
+        _reserved.pop()[1].close()
 
 
 def free_ports(count: int) -> list[int]:
     """Return free ports on loopback for servers that set SO_REUSEADDR.
 
     Each port is reserved by a bound, non-listening socket, which keeps other programs and the
-    kernel from using it until this process exits or reserves RESERVED_PORTS more ports.
+    kernel from using it until this process exits or reserves RESERVED_PORTS more ports. Only
+    Linux lets a server share that port. Elsewhere, this function merely avoids returning it twice.
     """
-    ports = []
-    for _ in range(count):
+    ports: list[int] = []
+    while len(ports) < count:
         reserved = socket.socket()
         reserved.bind(("127.0.0.1", 0))
-        # Set this option after bind(). Otherwise another process could bind the same port.
-        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        _reserved.append(reserved)
-        ports.append(reserved.getsockname()[1])
+        port = reserved.getsockname()[1]
+        if IS_LINUX:
+            # Set this option after bind(). Otherwise another process could bind the same port.
+            reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        else:
+            reserved.close()
+            if port in dict(_reserved):
+                continue
+        _reserved.append((port, reserved))
+        ports.append(port)
     return ports
 
 

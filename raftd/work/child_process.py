@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import faulthandler
 import os
 import select
@@ -17,6 +16,8 @@ from typing import NoReturn
 
 from raftd.client import Client
 from raftd.common.exit_signals import STOP_SIGNALS
+from raftd.system import IS_LINUX
+from raftd.system.processes import signal_at_death_of_parent
 from raftd.work.commands.guard import Guard
 from raftd.work.control import start_daemon
 from raftd.work.heartbeat import Heartbeat
@@ -29,7 +30,6 @@ DUMP_SIGNAL = signal.SIGVTALRM
 IMPORT_STACK_SIGNAL = signal.SIGURG
 #: Seconds between heartbeats.
 _BEAT_INTERVAL_S = 0.5
-_PR_SET_PDEATHSIG = 1
 _STDERR = 2
 
 
@@ -45,20 +45,20 @@ class ChildProcess:
         self._is_single = is_single
         #: Lets the subprocesses of the functions outlive this process.
         self.spare_subprocesses: Callable[[], None] = lambda: None
-        _signal_at_death_of_parent(signal.SIGKILL)
+        signal_at_death_of_parent(signal.SIGKILL)
         faulthandler.register(DUMP_SIGNAL, _STDERR, chain=True)
         faulthandler.register(IMPORT_STACK_SIGNAL, _STDERR)
 
     def guard_subprocesses(self) -> None:
         """Have the subprocesses of the functions killed when this process ends. Linux only."""
-        if sys.platform == "linux":
+        if IS_LINUX:
             guard = Guard()
             self.spare_subprocesses = partial(guard.forget, guard.watch_descendants())
 
     def functions_loaded(self) -> None:
         """Start the first thread. gevent's `patch_all` breaks an import if another thread runs."""
         if not self._is_single:
-            _signal_at_death_of_parent(0)
+            signal_at_death_of_parent(0)
         self.heartbeat.functions_loaded()
         start_daemon(self._serve_supervisor)
 
@@ -107,9 +107,3 @@ def write_error(text: str) -> None:
     with suppress(OSError):  # the workers do not depend on a reader of the log
         sys.stderr.write(f"{text}\n")
         sys.stderr.flush()
-
-
-def _signal_at_death_of_parent(number: int) -> None:
-    """Have Linux send a signal to this process when its parent dies, or none if `number` is 0."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)

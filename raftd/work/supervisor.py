@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import sys
 import threading
@@ -11,12 +10,12 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
-from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from raftd.common.cgroups import read_cgroup_limits
 from raftd.common.exit_signals import STOP_SIGNALS
+from raftd.system.cgroups import read_cgroup_limits
+from raftd.system.memory import PROC, measure_machine_bytes, measure_peak_bytes
 from raftd.work.child_process import (
     DUMP_SIGNAL,
     IMPORT_STACK_SIGNAL,
@@ -81,14 +80,13 @@ def _fits_in_memory(pid: int, count: int) -> bool:
 
     The current size would not do, because a process shrinks while it exits.
     """
-    proc = Path("/proc")
     try:
-        peak = re.search(rb"^VmHWM:\s*(\d+) kB", (proc / f"{pid}/status").read_bytes(), re.M)
+        peak_bytes = measure_peak_bytes(pid)
     except OSError:  # not Linux
         return True
-    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *read_cgroup_limits(proc)]
+    limits = [measure_machine_bytes(), *read_cgroup_limits(PROC)]
     # A process without a size has exited, and is about to be replaced anyway.
-    return peak is not None and count * (int(peak[1]) << 10) <= min(limits)
+    return peak_bytes is not None and count * peak_bytes <= min(limits)
 
 
 class Processes:

@@ -46,8 +46,8 @@ def small_limits(monkeypatch):
     limits = Limits(resident_body_bytes=FILE_JOBS * BODY_BYTES)
     monkeypatch.setattr("raftd.backups.saved_state.LIMITS", limits)
     monkeypatch.setattr("raftd.backups.encryption._SCRYPT_N", 2)
-    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
-    monkeypatch.setattr(os, "fdatasync", lambda descriptor: None)
+    monkeypatch.setattr("raftd.system.files.sync", lambda descriptor: None)
+    monkeypatch.setattr("raftd.system.files.sync_data", lambda descriptor: None)
 
 
 def node_options(data: Path) -> tuple[str, Path]:

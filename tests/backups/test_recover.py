@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 from msgspec.structs import replace
 
@@ -29,8 +27,8 @@ JOBS = 12
 
 @pytest.fixture
 def directory(tmp_path, monkeypatch):
-    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
-    monkeypatch.setattr(os, "fdatasync", lambda descriptor: None)
+    monkeypatch.setattr("raftd.system.files.sync", lambda descriptor: None)
+    monkeypatch.setattr("raftd.system.files.sync_data", lambda descriptor: None)
     write_jobs(tmp_path / "1", JOBS)
     return tmp_path / "1"
 

@@ -21,17 +21,12 @@ from pathlib import Path
 import click
 from click.testing import CliRunner
 
+from tests.system.macos.sitecustomize import ONLY_LINUX, imitate_macos, remove_names
+
 #: Libraries that choose their implementation on import. They keep the one for Linux.
 LIBRARIES = """asyncio click._termui_impl concurrent.futures.process getpass rich.console rich.live
     rich.progress ssl tempfile twisted.application.service twisted.internet.epollreactor
     twisted.internet.ssl twisted.logger twisted.protocols.tls uuid zoneinfo"""
-ONLY_LINUX = {
-    os: """fdatasync posix_fadvise posix_fallocate pipe2 sched_getaffinity sched_setaffinity
-        pidfd_open eventfd memfd_create O_DIRECT O_TMPFILE O_PATH""",
-    select: "epoll POLLRDHUP",
-    selectors: "EpollSelector",
-    socket: "TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_INFO TCP_CORK TCP_QUICKACK SO_PEERCRED",
-}
 #: O_NONBLOCK and AF_UNIX remain, because the Linux versions of the libraries use them.
 ONLY_UNIX = {
     os: """fork register_at_fork uname getuid geteuid getgid getegid killpg setsid getpgid chown
@@ -46,11 +41,12 @@ ONLY_UNIX = {
 UNIX_MODULES = ("fcntl", "resource", "pwd", "grp", "termios", "readline", "syslog")
 
 #: Commands that fail with a message on both systems, and those that do so only on Windows.
-NEED_LINUX = """serve; restore backup; recover; bench; bench entries; bench capacity; scale
-    bench evaluation; bench layers; bench failover; bench client; bench worker; bench workflows
-    chaos; demo"""
+NEED_LINUX = """bench; bench entries; bench capacity; scale; bench evaluation; bench layers
+    bench failover; bench client; bench worker; bench workflows; chaos"""
 NEED_UNIX = """serve --check -c node-1.yaml; backup backups --keep 1; log list -d data
     log verify -d data; log dump -d data; job 1 -d data; sim --seed 1"""
+#: Further commands that fail on Windows. They cannot run beside the node of the online checks.
+NEED_UNIX_OFFLINE = "serve; restore backup; recover; demo"
 #: All other commands, in an order in which they succeed. The clients have put jobs 1 to 3.
 PORTABLE = """put t a b; reserve t; release 4 --token 4; reserve t; bury 4 --token 5; kick t
     reserve t; dead-letter 4 --token 6; tube replay t --kick; peek 4; delete 4; tubes; stats
@@ -81,14 +77,14 @@ def split(commands):
 def imitate(platform):
     for library in LIBRARIES.split():
         import_module(library)
+    if platform == "darwin":
+        imitate_macos()
+        return
     sys.platform = platform
-    for missing in (ONLY_LINUX, ONLY_UNIX) if platform == "win32" else (ONLY_LINUX,):
-        for module, names in missing.items():
-            for name in names.split():
-                vars(module).pop(name, None)
+    remove_names(ONLY_LINUX)
+    remove_names(ONLY_UNIX)
     selectors.DefaultSelector = selectors.SelectSelector
-    if platform == "win32":
-        sys.modules.update(dict.fromkeys(UNIX_MODULES))
+    sys.modules.update(dict.fromkeys(UNIX_MODULES))
 
 
 def run(command):
@@ -110,17 +106,16 @@ def check_offline():
     for kind in (AsyncClient, TwistedClient):
         assert kind("raftd://127.0.0.1:1").session == 0
     Client("raftd://127.0.0.1:1").close()
-    tested = split(f"{NEED_LINUX};{NEED_UNIX};{PORTABLE}")
+    tested = split(f"{NEED_LINUX};{NEED_UNIX};{NEED_UNIX_OFFLINE};{PORTABLE}")
     for name in list_commands(main):
         assert any(f"{command} ".startswith(f"{name} ") for command in tested), name
         assert run(f"{name} --help").exit_code == 0, name
-    need_unix = [*split(NEED_UNIX), "work --exec true --tube w --processes 2"]
+    need_unix = split(f"{NEED_UNIX};{NEED_UNIX_OFFLINE};work --exec true --tube w --processes 2")
     for command in split(NEED_LINUX) + (need_unix if sys.platform == "win32" else []):
         result = run(command)
         lines = result.stderr.splitlines()
         assert result.exit_code == 1, (command, result.output)
-        if (command, sys.platform) != ("serve", "darwin"):  # it writes to the process's own stream
-            assert ["needs Linux" in line for line in lines] == [True], (command, lines)
+        assert ["needs Linux" in line for line in lines] == [True], (command, lines)
 
 
 def stop(job):

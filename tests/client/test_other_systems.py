@@ -29,8 +29,7 @@ def check(platform, kind, directory, **variables):
 
 
 def test_clients_load_and_other_commands_ask_for_linux(platform, tmp_path):
-    serve_error = "raftd: a node needs Linux: on this system, use the container image\n"
-    assert check(platform, "offline", tmp_path) == (serve_error if platform == "darwin" else "")
+    assert check(platform, "offline", tmp_path) == ""
     assert not list(tmp_path.iterdir())
 
 

@@ -6,7 +6,6 @@ commits and delivers its jobs, and with data directories that are intact again.
 
 from __future__ import annotations
 
-import os
 from functools import cache
 from pathlib import Path
 
@@ -59,8 +58,8 @@ FILES = {
 
 @pytest.fixture(autouse=True)
 def without_waits(monkeypatch):
-    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
-    monkeypatch.setattr(os, "fdatasync", lambda descriptor: None)
+    monkeypatch.setattr("raftd.system.files.sync", lambda descriptor: None)
+    monkeypatch.setattr("raftd.system.files.sync_data", lambda descriptor: None)
     monkeypatch.setattr("raftd.lab.sim.cluster._STEP_US", 5_000)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import ssl
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -135,13 +134,6 @@ def test_modified_record_ends_the_connection_after_the_intact_data(load):
     server.tls.dataReceived(intact + modified[:-1] + bytes([modified[-1] ^ 1]))
     server.tls.write(b"ignored")
     assert (server.data, server.wire.disconnecting) == (b"intact", True)
-
-
-def test_certificates_load_without_memfd(load, monkeypatch):
-    monkeypatch.delattr(os, "memfd_create", raising=False)
-    client, server = connect(load())
-    exchange(client, server)
-    assert server.tls.certificate is not None
 
 
 def shake_hands(context, certificates, session=None):

@@ -23,8 +23,8 @@ def test_only_a_large_backlog_bypasses_the_page_cache_and_the_advice_may_fail(
         raise OSError(errno.ENOSYS, "not supported")
 
     monkeypatch.setattr("os.posix_fadvise", advise)
-    monkeypatch.setattr("os.fdatasync", lambda descriptor: None)
-    monkeypatch.setattr("os.fsync", lambda descriptor: None)
+    monkeypatch.setattr("raftd.system.files.sync_data", lambda descriptor: None)
+    monkeypatch.setattr("raftd.system.files.sync", lambda descriptor: None)
     fs, worker = RealFileSystem(), ManualWorker()
     files = BodyFiles(fs, str(tmp_path), Random(1), worker, worker, failures.append)
     for _ in range(CACHED_FILES + 1):

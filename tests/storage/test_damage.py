@@ -229,10 +229,12 @@ def test_node_starts_beside_a_foreign_directory(tmp_path, directory, name):
     assert foreign.is_dir()
 
 
-def test_lost_and_found_is_neither_earlier_data_nor_part_of_a_copy(tmp_path):
+def test_files_of_the_system_are_neither_earlier_data_nor_part_of_a_copy(tmp_path):
     machine, copies = Machine(), []
     (tmp_path / "snap/lost+found").mkdir(parents=True)
     (tmp_path / "log/lost+found").mkdir(parents=True)
+    (tmp_path / "snap/.DS_Store").touch()
+    (tmp_path / "log/.DS_Store").touch()
     machine.store = new_store(machine, RealFileSystem(), str(tmp_path), Identity(1, "t", (1,)), 1)
     machine.store.open()
     machine.store.keep_copy(copies.append)

@@ -33,7 +33,7 @@ def write_log(machine: Machine, directory: Path) -> Path:
 
 @pytest.mark.parametrize("tail_bytes", [0, 8_000_001])
 def test_recovery_keeps_only_the_newest_entries(tmp_path, monkeypatch, tail_bytes):
-    monkeypatch.setattr("os.fdatasync", lambda descriptor: None)
+    monkeypatch.setattr("raftd.system.files.sync_data", lambda descriptor: None)
     machine = Machine(limits=Limits(log_memory_bytes=100_000))
     with write_log(machine, tmp_path).open("ab") as segment:
         segment.write(b"?" * tail_bytes)

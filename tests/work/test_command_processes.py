@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from raftd.system import process_trees
 from raftd.testing.local_cluster import wait_for
-from raftd.work.commands import process_trees
 from tests.work.harness import has_exited, list_children
 
 #: Each process ignores SIGTERM, and can be found in only one way.

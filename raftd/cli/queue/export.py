@@ -15,6 +15,7 @@ from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.moved_jobs import report_moved_jobs
 from raftd.common.new_files import check_does_not_exist
 from raftd.errors import CommandRefused
+from raftd.system import files
 
 
 @click.command(short_help="Write tubes and their jobs as JSON lines.")
@@ -63,7 +64,7 @@ def _open_output(path: str) -> Iterator[IO[bytes]]:
     try:
         with open(descriptor, "wb") as file:
             yield file
-            os.fsync(descriptor)
+            files.sync(descriptor)
         os.rename(partial, path)
     finally:
         with suppress(FileNotFoundError):

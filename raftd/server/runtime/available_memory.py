@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
-import os
 import resource
 import threading
 from contextlib import suppress
@@ -12,8 +10,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftd.common.cgroups import read_cgroup_limits
 from raftd.limits import Limits
+from raftd.system.cgroups import read_cgroup_limits
+from raftd.system.memory import (
+    PROC,
+    count_address_space_pages,
+    measure_machine_bytes,
+    use_one_arena,
+)
 
 #: Resident size of a node without jobs, with a margin for its connections.
 _PROCESS_BYTES = 96 << 20
@@ -41,7 +45,6 @@ _STATE_COPIES = 3
 _MIN_LIMIT_BYTES = 4 << 20
 
 _THREAD_STACK_BYTES = 1 << 20
-_M_ARENA_MAX = -8  # from glibc's malloc.h
 
 
 class MemoryLimit(NamedTuple):
@@ -51,18 +54,17 @@ class MemoryLimit(NamedTuple):
     source: str
 
 
-def find_memory_limit(configured_bytes: int | None, proc: Path = Path("/proc")) -> MemoryLimit:
+def find_memory_limit(configured_bytes: int | None, proc: Path = PROC) -> MemoryLimit:
     """Return the configured limit, or else derive it from the memory available to the process."""
     if configured_bytes is not None:
         return MemoryLimit(configured_bytes, "set by max_memory_bytes")
-    page_bytes = resource.getpagesize()
-    totals = [(os.sysconf("SC_PHYS_PAGES") * page_bytes, _PROCESS_BYTES, "the machine's memory")]
+    totals = [(measure_machine_bytes(), _PROCESS_BYTES, "the machine's memory")]
     totals += [(size, _PROCESS_BYTES, "the cgroup limit") for size in read_cgroup_limits(proc)]
     address_space_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
     if address_space_bytes != resource.RLIM_INFINITY:
         used_bytes = _PROCESS_BYTES
         with suppress(OSError):
-            used_bytes = int((proc / "self/statm").read_text().split()[0]) * page_bytes
+            used_bytes = count_address_space_pages(proc) * resource.getpagesize()
         used_bytes += _ADDRESS_SPACE_MARGIN_BYTES
         totals.append((address_space_bytes, used_bytes, "the address space limit"))
     total_bytes, used_bytes, name = min(totals, key=lambda total: total[0] - total[1])
@@ -94,13 +96,6 @@ def limit_thread_memory() -> None:
     By default, each thread reserves 8 MiB for its stack and 64 MiB for an arena of its own, whose
     end `release_free_memory` cannot free. Python's threads take turns, so they need only one arena.
     """
-    with suppress(AttributeError):  # only glibc has arenas
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+    use_one_arena()
     if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
         threading.stack_size(_THREAD_STACK_BYTES)
-
-
-def release_free_memory() -> None:
-    """Return free heap pages to the system. glibc returns only those at the end of the heap."""
-    with suppress(AttributeError):  # another C library
-        ctypes.CDLL(None).malloc_trim(0)

@@ -41,7 +41,7 @@ from twisted.application import internet
 
 from raftd.common.clock import Reactor
 from raftd.jobs.state import Queue
-from raftd.server.runtime.available_memory import release_free_memory
+from raftd.system.memory import release_free_memory
 
 #: Seconds between collections.
 _INTERVAL_S = 60.0

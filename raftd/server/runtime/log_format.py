@@ -29,7 +29,7 @@ from zope.interface import directlyProvides
 
 from raftd.common.passwords import redact_tokens
 from raftd.server.runtime.log_writer import LogWriter
-from raftd.server.runtime.systemd import is_journal
+from raftd.system.systemd import is_journal
 
 _RESERVED_FIELDS = ("time", "level", "system", "message")
 #: Syslog priorities by log level.

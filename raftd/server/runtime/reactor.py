@@ -1,4 +1,4 @@
-"""Twisted's epoll reactor with extensions for a node's loop.
+"""Twisted's reactor with extensions for a node's loop.
 
 `call_soon` calls a function once pending input has been read, without the cost of a timer. Events
 are passed to connections without a logging context, because raftd's log messages identify their
@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.main import installReactor
 from twisted.logger import Logger
 
 from raftd.common.clock import Clock
+from raftd.system.reactor import SystemReactor
 
 #: The maximum number of polls, and their maximum total duration in seconds, before pending calls
 #: run. Otherwise a flood of connects or disconnects could delay Raft ticks.
@@ -71,7 +71,7 @@ class Pauses:
         self._read_at_s, self._cpu_s, self._forked_s = now_s, cpu_s, forked_s
 
 
-class IterationReactor(EPollReactor):
+class IterationReactor(SystemReactor):
     _log = Logger("raftd")
 
     def __init__(self) -> None:
@@ -98,11 +98,11 @@ class IterationReactor(EPollReactor):
     def timeout(self) -> float | None:
         return 0 if self._call_soon or self._call_last else super().timeout()
 
-    def doPoll(self, timeout: float | None) -> None:
+    def doIteration(self, delay: float | None) -> None:
         if self.pauses is not None:
             self.pauses.end()
-        selectables, poll = self._selectables, self._poller.poll
-        events = poll(-1 if timeout is None else timeout, len(selectables))
+        selectables, poll = self._selectables, self.wait_for_events
+        events = poll(-1 if delay is None else delay, len(selectables))
         if self.pauses is not None:
             self.pauses.begin()
         polls, until_s = 1, 0.0
@@ -130,8 +130,6 @@ class IterationReactor(EPollReactor):
                 call(*arguments)
             except Exception:  # as with Twisted's timers, the other calls must still run
                 self._log.failure("internal error; the process is still running")
-
-    doIteration = doPoll
 
 
 def install() -> None:

@@ -1,20 +1,19 @@
 """A forked child process writes a snapshot or hashes the state, so the node blocks only briefly.
 
-The child shares its parent's memory (copy-on-write). It closes all inherited
-descriptors (the lock, listeners and clients), resets the signal handlers, logs nothing, is killed
-when its parent exits, and runs no exit handlers.
+The child shares its parent's memory (copy-on-write). It closes all inherited descriptors (the lock,
+listeners and clients), resets the signal handlers, logs nothing, and runs no exit handlers. It uses
+none of the frameworks of macOS, which can crash after a fork. When the parent exits, Linux kills
+the child. On other systems, the child exits when it next reports progress.
 """
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import os
 import resource
 import signal
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from typing import Any, NoReturn
 
 from twisted.internet.abstract import FileDescriptor
@@ -25,17 +24,19 @@ from twisted.python.failure import Failure
 from raftd.common.clock import Reactor
 from raftd.limits import MAX_DESCRIPTORS
 from raftd.storage.snapshots import Done
+from raftd.system import files
+from raftd.system.memory import find_private_memory
+from raftd.system.processes import (
+    disable_core_dump,
+    prefer_as_oom_victim,
+    signal_at_death_of_parent,
+)
 
 #: Seconds after which a snapshot is aborted if its file has not grown. Even on a slow disk, the
 #: fsync of a large file takes less time.
 SNAPSHOT_STALL_S = 120.0
 
-_PR_SET_PDEATHSIG = 1
-_PR_SET_DUMPABLE = 4
 _NICE = 5  # give priority to serving clients
-#: If memory runs out, the kernel kills the child instead of the node, which retries the snapshot.
-#: In a cgroup with `memory.oom.group`, as on Kubernetes, it kills both.
-_OOM_SCORE_ADJ = b"1000"
 #: The child writes a byte to its pipe for each result, and then a report: its last result, or an
 #: error message.
 _PROGRESS, _REPORT_START = b".", b"\n"
@@ -82,9 +83,6 @@ class ForkSnapshotWriter:
         #: Total elapsed time and CPU time that this process has spent forking, in seconds.
         self.forked_s = 0.0
         self.fork_cpu_s = 0.0
-        # Resolve the function before the fork: in the child, the dynamic loader's lock could be
-        # held by a thread that no longer exists.
-        self._prctl = ctypes.CDLL(None, use_errno=True).prctl
         self._lowers_priority = self._can_lower_priority()
 
     def _can_lower_priority(self) -> bool:
@@ -99,7 +97,7 @@ class ForkSnapshotWriter:
             return False
         if child == 0:
             try:
-                self._prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)  # leave no core dump
+                disable_core_dump()
                 os.nice(0)
                 os._exit(0)
             finally:
@@ -112,8 +110,8 @@ class ForkSnapshotWriter:
         started_s = time.monotonic()
 
         def work() -> Iterator[bytes]:
-            _write_file(path, parts())
-            yield _find_private_memory().encode()
+            yield from _write_file(path, parts())
+            yield find_private_memory().encode()
 
         def ended(result: bytes | OSError) -> None:
             if isinstance(result, OSError):
@@ -213,11 +211,10 @@ class ForkSnapshotWriter:
                 signal.SIGCHLD,
             ):
                 signal.signal(number, signal.SIG_DFL)
-            self._prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+            signal_at_death_of_parent(signal.SIGKILL)
             if os.getppid() != parent:
                 os._exit(1)  # the parent has already exited
-            with suppress(OSError), open("/proc/self/oom_score_adj", "wb", buffering=0) as score:
-                score.write(_OOM_SCORE_ADJ)
+            prefer_as_oom_victim()  # the node survives, and retries the snapshot
             # A finalizer of inherited garbage could close a descriptor that is reused below.
             gc.disable()
             null = os.open(os.devnull, os.O_RDWR)
@@ -239,17 +236,19 @@ class ForkSnapshotWriter:
             os._exit(1)
 
 
-def _write_file(path: str, parts: Iterable[bytes]) -> None:
+def _write_file(path: str, parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Write the file, and yield an empty result after each intermediate sync."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     with open(descriptor, "wb", buffering=1 << 20) as file:
         unsynced_bytes = 0
         for part in parts:
             unsynced_bytes += file.write(part)
             if unsynced_bytes >= _SYNC_BYTES:
-                os.fdatasync(descriptor)
+                files.sync_data(descriptor)
                 unsynced_bytes = 0
+                yield b""
         file.flush()
-        os.fsync(file.fileno())
+        files.sync(file.fileno())
 
 
 def _size(path: str) -> int:
@@ -258,13 +257,3 @@ def _size(path: str) -> int:
         return os.path.getsize(path)
     except OSError:
         return 0
-
-
-def _find_private_memory() -> str:
-    """Return the megabytes that this process does not share with its parent, or "" if unknown."""
-    try:
-        with open("/proc/self/smaps_rollup", encoding="ascii") as file:
-            kib = sum(int(line.split()[1]) for line in file if line.startswith("Private_"))
-    except OSError:
-        return ""
-    return str(kib >> 10)

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from secrets import randbits, token_hex
 
-from raftd.work.commands import process_trees
-from raftd.work.commands.process_trees import ProcessTree, kill_trees, terminate_trees
+from raftd.system import process_trees
+from raftd.system.process_trees import ProcessTree, kill_trees, terminate_trees
 
 #: Number of random bits in a resource limit that serves as a marker. The next bit is set.
 _LIMIT_BITS = 61
@@ -43,15 +43,12 @@ class Guard:
 
     def watch_descendants(self) -> ProcessTree:
         """Guard all processes that this process starts from now on. This needs Linux."""
-        import resource  # Windows lacks this module
-
         limit = 1 << _LIMIT_BITS | randbits(_LIMIT_BITS)
         tree = ProcessTree(str(limit))
         self._trees.add(tree)
         self.command_started(tree, 0)  # the guard process must not inherit the marker
         os.register_at_fork(after_in_child=self._close_pipe)
-        if resource.getrlimit(resource.RLIMIT_RTTIME)[0] == resource.RLIM_INFINITY:
-            resource.setrlimit(resource.RLIMIT_RTTIME, (limit, resource.RLIM_INFINITY))
+        process_trees.mark_descendants(limit)
         return tree
 
     def forget(self, tree: ProcessTree) -> None:

@@ -19,8 +19,8 @@ from raftd.client import AsyncJob, PolicyDocument
 from raftd.client.brokers.policy_reader import request_policy
 from raftd.client.calls.tracing import current_headers
 from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
+from raftd.system.process_trees import MARKER, ProcessTree
 from raftd.work.commands.guard import Guard
-from raftd.work.commands.process_trees import MARKER, ProcessTree
 from raftd.work.outcome import CommandFailed
 from raftd.work.signals import signal_name
 

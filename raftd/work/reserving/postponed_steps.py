@@ -7,12 +7,11 @@ events to one *journal*, and derive their state from it.
 from __future__ import annotations
 
 import os
-import sys
-import tempfile
 from contextlib import suppress
 from struct import Struct
 
 from raftd.client import Client, JobInfo, Refused
+from raftd.system.files import create_unnamed
 
 #: An event is the id of a postponed job, or `_NEW_ROUND`.
 _EVENT = Struct("Q")
@@ -23,11 +22,7 @@ def create_journal() -> int:
     """Return the descriptor of an empty journal. Call this before the first fork."""
     import fcntl  # Windows lacks this module
 
-    if sys.platform == "linux":  # a container may have no writable directory
-        journal = os.memfd_create("raftd-burst")
-    else:
-        journal, path = tempfile.mkstemp()
-        os.unlink(path)
+    journal = create_unnamed("raftd-burst")
     fcntl.fcntl(journal, fcntl.F_SETFL, os.O_APPEND)
     return journal
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import queue
-import sys
 import threading
 from collections.abc import Callable
 from itertools import count
 from math import inf
 
 from raftd.client import Client, Job, Jobs
+from raftd.system.memory import measure_own_peak_bytes
 from raftd.work.control import CHECK_INTERVAL_S
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import WorkOptions, log
@@ -91,7 +91,7 @@ class JobSource:
     def check_memory(self) -> None:
         """Measure the memory. Call this after a job, so that each process makes progress."""
         max_mib = self._options.max_memory_mib
-        if max_mib is not None and (used_mib := _measure_peak_mib()) > max_mib:
+        if max_mib is not None and (used_mib := measure_own_peak_bytes() / (1 << 20)) > max_mib:
             self._retire(f"exceeded --max-memory {max_mib} with {used_mib:.0f} MiB")
 
     def _retire(self, reason: str) -> None:
@@ -134,10 +134,3 @@ class JobSource:
 
     def _count_reserved(self, slots: int) -> int:
         return slots + self._options.prefetch - self._options.concurrency
-
-
-def _measure_peak_mib() -> float:
-    import resource  # Windows lacks this module
-
-    unit_bytes = 1 if sys.platform == "darwin" else 1 << 10
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes / (1 << 20)

@@ -23,6 +23,7 @@ from raftd.client.core.connection import check_name
 from raftd.client.errors import Refused
 from raftd.common.diagnostics import handle_errors
 from raftd.errors import CommandRefused, describe_linux_requirement
+from raftd.system import IS_LINUX
 from raftd.work.control import start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import EXIT_TIMEOUT_S, WorkOptions, exit_later, exit_now, is_async
@@ -124,7 +125,7 @@ def _needs_supervisor(processes: int, options: WorkOptions, is_embedded: bool) -
                 raise CommandRefused(describe_linux_requirement(flag))
             return True
     # The system libraries of macOS can crash in a forked process.
-    return sys.platform == "linux" and not is_embedded
+    return IS_LINUX and not is_embedded
 
 
 def _run(

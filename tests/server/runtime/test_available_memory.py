@@ -105,7 +105,8 @@ def test_budget_for_replies_follows_the_limit():
 
 _READ_IN_A_THREAD = """
 import pathlib, resource, threading
-from raftd.server.runtime.available_memory import limit_thread_memory, release_free_memory
+from raftd.server.runtime.available_memory import limit_thread_memory
+from raftd.system.memory import release_free_memory
 
 def measure_bytes():
     release_free_memory()

@@ -147,18 +147,16 @@ def test_pauses_do_not_include_waiting_for_events(reactor):
         clocks[0] += seconds + fork_s
         clocks[1] += work_s
 
-    class Poller:
-        def poll(self, timeout: float, max_events: int) -> list[tuple[int, int]]:
-            clocks[0] += 100  # a long wait without events
-            return poller.poll(0, max_events)
+    def wait(timeout_s: float, max_events: int) -> list[tuple[int, int]]:
+        clocks[0] += 100  # a long wait without events
+        return reactor._poller.poll(0, max_events)
 
-    poller, reactor._poller = reactor._poller, Poller()
+    reactor.wait_for_events = wait
     reader.doRead = read
     for _ in range(3):
         reader.peer_socket.send(b"x")
         reactor.doIteration(1)
     reactor.doIteration(1)
-    reactor._poller = poller
     assert (pauses.longest_s, pauses.longest_work_s) == (5.0, 2.0)
     assert pauses.longest_with_fork_s == 4.0
 

@@ -6,7 +6,7 @@ environment, or descends from such a process. Without /proc, only the process gr
 The processes that a worker's functions start are marked with a resource limit instead. They inherit
 it even with an empty environment or a plain fork, and it is too large to have an effect.
 
-The guard (`guard.py`) runs this file as a script, so it imports only the standard library.
+`raftd/work/commands/guard.py` runs this file as a script, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -34,6 +34,15 @@ class ProcessTree:
         self.leader = leader
         #: The ids and start times of the processes that were found, whose parents may exit.
         self.members: set[tuple[int, int]] = set()
+
+
+def mark_descendants(limit: int) -> None:
+    """Give the marker `limit` to all processes that this process starts from now on."""
+    if sys.platform == "linux":
+        import resource
+
+        if resource.getrlimit(resource.RLIMIT_RTTIME)[0] == resource.RLIM_INFINITY:
+            resource.setrlimit(resource.RLIMIT_RTTIME, (limit, resource.RLIM_INFINITY))
 
 
 def terminate_trees(trees: Collection[ProcessTree]) -> None:
