@@ -34,6 +34,7 @@ setup(
         "Framework :: Twisted",
         "Intended Audience :: Developers",
         "Intended Audience :: System Administrators",
+        "Operating System :: MacOS",  # for development, and tested only by simulation
         "Operating System :: POSIX :: Linux",
         "Programming Language :: Python :: 3 :: Only",
         "Programming Language :: Python :: 3.11",
