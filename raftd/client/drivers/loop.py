@@ -13,6 +13,9 @@ from raftd.client.drivers.resolver import LOOKUP_POLL_S
 from raftd.common.addresses import format_address
 
 CONNECT_TIMEOUT_S = 2.0
+#: The timeout at a learned address while others are untried. DNS can still have the address of a
+#: pod that has just been replaced, where nothing replies.
+_HURRIED_TIMEOUT_S = 0.5
 #: Minimum time in seconds until the next tick, so that the event loop can process I/O.
 _MIN_TICK_S = 0.001
 
@@ -60,7 +63,7 @@ class LoopDriver(Driver):
         self._flush()
 
     def _start_connecting(self) -> None:
-        host, port, _ = self.core.nodes.current
+        host, port, learned_ip = self.core.nodes.current
         try:
             ip = self.core.nodes.choose_ip(self._now_s)
         except OSError as error:
@@ -69,7 +72,9 @@ class LoopDriver(Driver):
         if ip is None:
             self._tick_at(self._now_s + LOOKUP_POLL_S)
         else:
-            self._connect_timeout = Countdown(self._now_s, CONNECT_TIMEOUT_S)
+            is_hurried = learned_ip and not self.core.has_tried_all
+            timeout_s = _HURRIED_TIMEOUT_S if is_hurried else CONNECT_TIMEOUT_S
+            self._connect_timeout = Countdown(self._now_s, timeout_s)
             self._connecting = self._connect(host, port, ip)
 
     def _connect_failed(self, reason: str) -> None:

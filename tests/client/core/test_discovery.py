@@ -123,3 +123,20 @@ def test_slow_and_unknown_names_do_not_delay_failover(make, monkeypatch):
         began = time.monotonic()
         assert queue.put("t", "second") == 2
         assert time.monotonic() - began < 4
+
+
+@pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
+def test_client_does_not_wait_long_at_the_address_of_a_replaced_pod(monkeypatch, make):
+    monkeypatch.setattr("raftd.client.drivers.loop.CONNECT_TIMEOUT_S", 600)
+    with ExitStack() as stack:
+        first, silent, last = (
+            stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0)) for _ in range(3)
+        )
+        stack.enter_context(socket.create_connection(silent.getsockname()))  # fills the backlog
+        members = [silent.getsockname(), last.getsockname()]
+        for job, server in enumerate((first, last), 1):
+            node = FakeNode(members, job=job)
+            threading.Thread(target=serve_once, args=(server, node, job == 1), daemon=True).start()
+        url = f"raftd://127.0.0.1:{first.getsockname()[1]}"
+        queue = stack.enter_context(closing(make(url, timeout=20)))
+        assert [queue.put("t", "first"), queue.put("t", "second")] == [1, 2]

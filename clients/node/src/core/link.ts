@@ -14,6 +14,8 @@ import * as protocol from "./protocol.js";
 
 /** Time to open the socket, and again for the handshake. A node without a quorum does not reply. */
 const CONNECT_TIMEOUT_MS = 2000;
+/** The same at a learned address while others are untried: DNS can have a replaced pod's. */
+const HURRIED_TIMEOUT_MS = 500;
 /** Time for a handshake with a password, which the node must hash. */
 const PASSWORD_TIMEOUT_MS = 5000;
 const PING_INTERVAL_MS = 1500;
@@ -83,7 +85,9 @@ export class Link {
       this.#address = [...this.#given, ...this.#learned][this.#turn++ % this.addressCount];
     }
     this.state = "connecting";
-    this.#timeoutAt = this.clock.awake + CONNECT_TIMEOUT_MS;
+    const isHurried =
+      this.failures < this.addressCount && this.#learned.some((each) => each === this.#address);
+    this.#timeoutAt = this.clock.awake + (isHurried ? HURRIED_TIMEOUT_MS : CONNECT_TIMEOUT_MS);
     return this.#address;
   }
 
