@@ -1,5 +1,6 @@
 """The producer and the handler that run in pods. Each prints a job's number and the time."""
 
+import logging
 import os
 import time
 from itertools import count
@@ -10,6 +11,9 @@ from raftd.errors import RaftdError
 TUBE = "shop.load"
 #: The producer waits while this file exists.
 PAUSE = "/dev/shm/pause"
+
+if "KUBERNETES_SERVICE_HOST" in os.environ:  # the kubelet would rotate a log of 10 MB
+    logging.getLogger("raftd.work").addFilter(lambda record: ": done," not in record.getMessage())
 
 
 def work(job):

@@ -115,7 +115,7 @@ def use_cert_manager(namespace):
     log = "kubectl logs job/renew-now"
     wait_until(lambda: "is missing" in namespace.try_run(log).stdout, "no new authority")
     namespace.follow("Uninstall")
-    namespace.run("kubectl delete job renew-now; kubectl delete pod raftd-test")
+    namespace.run("kubectl delete pod raftd-test")
     namespace.follow("Delete the data")
     assert not namespace.get("pvc,secrets")["items"]
 

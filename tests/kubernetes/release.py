@@ -122,6 +122,7 @@ class Release:
         for count in (5, 3):
             self._change(replicas=count)
             self.namespace.wait_for_voters(count)
+        self.run("kubectl delete pvc data-raftd-3 data-raftd-4")
 
     def _replace_volume(self, pod, voters):
         self.follow("Replace a lost machine or volume", {"raftd-1": pod})
