@@ -176,9 +176,11 @@ export class Cluster {
     await until(() => {
       if (child.exitCode === null) return this.isReady(id);
       throw new Error(`it has exited with status ${child.exitCode}`);
-    }).catch((cause) => {
+    }).catch(async (cause) => {
+      const url = `http://127.0.0.1:${this.nodes[id].health}/readyz`;
+      const reason = await fetch(url).then((response) => response.text(), String);
       const text = fs.readFileSync(path.join(this.directory, `node-${id}.log`), "utf8");
-      throw new Error(`node ${id} has not become ready:\n${text.slice(-10_000)}`, { cause });
+      throw new Error(`node ${id} is not ready: ${reason}\n${text.slice(-10_000)}`, { cause });
     });
   }
 

@@ -36,7 +36,7 @@ _STATUS_TIMEOUT_S = 2.0
 _MIN_NODES = 3
 
 
-class Verdict(NamedTuple):
+class Safety(NamedTuple):
     can_stop: bool
     reason: str
 
@@ -52,21 +52,21 @@ class SafeStop:
         #: up once it has applied that entry, however fast the log grows.
         self._targets: dict[int, int] = {}
 
-    def check(self, own: int, members: Members, statuses: Mapping[int, DetailedStatus]) -> Verdict:
+    def check(self, own: int, members: Members, statuses: Mapping[int, DetailedStatus]) -> Safety:
         """Judge the statuses of the voters that respond. `members` is the view of the node `own`.
 
         The node can stop only after two checks in a row have allowed it.
         """
-        verdict = self._judge(own, members, statuses)
-        is_confirmed = verdict.can_stop and self.intent == "stopping"
-        self.intent = "stopping" if verdict.can_stop else "waiting"
-        return Verdict(is_confirmed, verdict.reason)
+        safety = self._judge(own, members, statuses)
+        is_confirmed = safety.can_stop and self.intent == "stopping"
+        self.intent = "stopping" if safety.can_stop else "waiting"
+        return Safety(is_confirmed, safety.reason)
 
-    def _judge(self, own: int, members: Members, statuses: Mapping[int, DetailedStatus]) -> Verdict:
+    def _judge(self, own: int, members: Members, statuses: Mapping[int, DetailedStatus]) -> Safety:
         voter_sets = members.configuration.voter_sets
         voters = frozenset().union(*voter_sets)
         if own not in voters:
-            return Verdict(True, f"node {own} is not a voter")
+            return Safety(True, f"node {own} is not a voter")
         commit_index = max((status.commit_index for status in statuses.values()), default=0)
         self._targets = {node: self._targets.get(node, commit_index) for node in statuses}
         others = {node: statuses[node] for node in voters - {own} if node in statuses}
@@ -77,14 +77,14 @@ class SafeStop:
             if not (status.is_disk_full or status.is_diverged or status.stop_intent == "stopping")
         }
         if has_majority(voter_sets, staying):
-            return Verdict(True, f"nodes {format_nodes(staying)} form a quorum without node {own}")
+            return Safety(True, f"nodes {format_nodes(staying)} form a quorum without node {own}")
         # A leader proves that a quorum exists, even if this command cannot reach its nodes.
         if not members.leader and not has_majority(voter_sets, {own, *others}):
-            return Verdict(True, "the cluster has no quorum to lose")
+            return Safety(True, "the cluster has no quorum to lose")
         if self._allows_shutdown and others and all(each.stop_intent for each in others.values()):
-            return Verdict(True, "all running voters are stopping")
+            return Safety(True, "all running voters are stopping")
         missing = format_nodes(voters - staying - {own})
-        return Verdict(False, f"the quorum needs node {own}; voters that are not ready: {missing}")
+        return Safety(False, f"the quorum needs node {own}; voters that are not ready: {missing}")
 
 
 def find_own_node(cluster: ClusterClient) -> HostPort:

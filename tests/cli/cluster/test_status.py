@@ -91,7 +91,7 @@ def test_config_shows_new_members_and_omits_removed_nodes(monkeypatch):
     monkeypatch.setattr(status, "_find_members", lambda *_: [running, failed, added])
     monkeypatch.setattr(
         status,
-        "_request_all",
+        "request_statuses",
         lambda _, nodes: {node: replies.get(node, NoReply()) for node in nodes},
     )
     cluster = SimpleNamespace(config="cluster.yaml", addresses=[running, failed, removed])

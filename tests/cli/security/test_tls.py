@@ -579,4 +579,4 @@ def test_urls_and_certificates_name_the_load_balancer(directory):
     assert run_tls("client shop -c c.yaml").stdout.startswith("raftds://queue.internal:443?ca=")
     assert pki_authority.has_host_name(directory / "tls/node-1.pem", "queue.internal")
     (directory / "c.yaml").write_text(f"{CONFIG}load_balancer: https://queue.internal\n")
-    assert "load_balancer: must be HOST or" in run_tls("client mail -c c.yaml").stderr
+    assert "c.yaml: load_balancer: " in run_tls("client mail -c c.yaml").stderr
