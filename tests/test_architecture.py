@@ -10,7 +10,10 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from msgspec.structs import astuple
 
+from raftd.jobs.levels.rules import Rules, select_rules
+from raftd.schema.levels import FEATURE_LEVEL
 from tests.modules import MODULES, list_nodes, parse
 from tests.paths import ROOT
 
@@ -227,6 +230,35 @@ def test_simulator_does_not_use_private_attributes_of_other_objects(module):
         ):
             owner = node.value.id if isinstance(node.value, ast.Name) else ""
             assert owner in ("self", "cls", "Model", "copy"), f"{module} uses {ast.unparse(node)}"
+
+
+def find_level_comparisons(path: Path) -> list[str]:
+    """Return the comparisons of a state's feature level with a constant. Peers have their own."""
+    found = []
+    for node in list_nodes(path):
+        if isinstance(node, ast.Compare):
+            operands = [ast.unparse(operand) for operand in (node.left, *node.comparators)]
+            has_level = any(re.fullmatch(r".*\._?level", text) for text in operands)
+            if has_level and any(re.search(r"^\d|_LEVEL$|\.since$", text) for text in operands):
+                found.append(ast.unparse(node))
+    return found
+
+
+def test_only_the_rules_know_the_numbers_of_feature_levels():
+    found = {
+        comparison
+        for module, path in MODULES.items()
+        if is_in(module, "raftd.jobs") or is_in(module, "raftd.node")
+        for comparison in find_level_comparisons(path)
+    }
+    assert not found, "add a rule to raftd/jobs/levels/rules.py"
+
+
+def test_each_rule_of_a_feature_level_is_used_and_applies_at_the_newest_level():
+    source = "".join(path.read_text() for path in MODULES.values())
+    assert set(re.findall(r"\brules\.(\w+)", source)) >= set(Rules.__struct_fields__)
+    assert all(astuple(select_rules(FEATURE_LEVEL)))
+    assert not any(astuple(select_rules(0)))
 
 
 def test_all_modules_have_a_docstring():

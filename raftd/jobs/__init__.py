@@ -9,7 +9,7 @@ fires when an entry at or after its deadline is applied.
 Invariants (`docs/reference/rules.md` has the full list):
 
 - The same entries produce the same state and replies on every node, including a node that started
-  from a snapshot (I11, I12). A change to the effect of an entry needs a feature level.
+  from a snapshot (I11, I12). A change to the effect of an entry needs a new rule (`levels/`).
 - Between entries, each job is ready, delayed, reserved or buried, and the counters match the jobs
   (I17, I24). A transition removes a job from one state before it adds the job to the next.
 - A job has at most one reservation, and each reservation has a new, higher token (I19).
@@ -24,6 +24,6 @@ Read the files in this order:
 3. `handlers/`, `placement.py` and `reservations.py`: the transitions of a job.
 4. `capacity/`, `sessions/`, `policies/`, `tracking/`, `workflows/` and `auth/`: the limits and the
    features.
-5. `queries.py`, `snapshot/`, `body_locations.py` and `containers/`: reads, snapshots, the locations
-   of bodies, and data structures.
+5. `queries.py`, `snapshot/` and `containers/`: reads, snapshots and data structures.
+6. `levels/`: how older feature levels differ. Until then, read each `queue.rules.NAME` as true.
 """

@@ -29,7 +29,6 @@ from raftd.jobs.tracking.outcomes import Ending
 from raftd.jobs.workflows import groups, parents_and_replacements, turns
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema import commands as c
-from raftd.schema.levels import DEPARTURES_LEVEL, REPLAYS_LEVEL, TRACKING_LEVEL
 from raftd.schema.operations import NewJob, Put
 
 #: Minimum time to run, as in beanstalkd.
@@ -75,7 +74,7 @@ def make_buried(queue: Queue, job: Job, event: JobEventKind, session: SessionKey
     turns.end_retries(job)
     last = job.tube.buried.max()
     key = last[0] + 1 if last is not None else 1
-    if queue.level >= REPLAYS_LEVEL:
+    if queue.rules.dates_burials:
         key = max(key, queue.now_ms * BURIALS_PER_MS)
     job.burial_key = key
     job.tube.buried.add((key, job.id))
@@ -120,7 +119,7 @@ def remove(
     """
     id, tube, tracking, workflows = job.id, job.tube, queue.tracking, queue.workflows
     outcome = departure.outcome
-    if queue.level >= DEPARTURES_LEVEL:
+    if queue.rules.counts_departures:
         tracking.departures[departure] += 1
     if tube.groups is not None:
         groups.job_removed(queue, job)
@@ -140,7 +139,7 @@ def remove(
                 ended_in, outcome = record.origin, "dead"
             records.job_removed(queue, job)
         queue.side_tables.job_removed(id)
-    if outcome and queue.level >= TRACKING_LEVEL:
+    if outcome and queue.rules.tracks_jobs:
         ending: Ending = "retained" if is_retained and outcome == "done" else outcome
         tracking.endings.add(id, ended_in, ending, owner)
     if type(job) is Value:

@@ -17,7 +17,6 @@ from raftd.jobs.tracking import attempts
 from raftd.jobs.workflows import groups, parents_and_replacements, turns
 from raftd.limits import MAX_CREDIT
 from raftd.schema import replies as r
-from raftd.schema.levels import DEPARTURES_LEVEL, TURNS_LEVEL
 from raftd.schema.users import Right
 
 # Looking up an enum member is slow.
@@ -56,7 +55,7 @@ def dispatch(queue: Queue, tube: Tube) -> None:
 def dispatch_to(queue: Queue, wait: Wait) -> None:
     """Assign ready jobs to a wait that has just joined the waiters of its tubes."""
     tubes = [tube for tube in wait.tubes if tube.unblocked or tube.blocked]
-    if wait.takes_turns or (not wait.is_subscription and queue.level >= TURNS_LEVEL):
+    if wait.takes_turns or (not wait.is_subscription and queue.rules.takes_turns):
         while tubes and wait in tubes[0].waiters and queue.steps < queue.step_limit:
             queue.steps += len(tubes) * queue.costs.tube
             job = turns.choose_job(queue, tubes, wait.takes_turns)
@@ -94,12 +93,11 @@ def reservation_ended(queue: Queue, tube: Tube) -> None:
 
 
 def queued_job_removed(queue: Queue, tube: Tube) -> None:
-    """Dispatch the job that a removal has unblocked, as the lower feature levels do.
+    """Dispatch the job that a removal has unblocked, at the levels that do so immediately.
 
-    The current level leaves this to `dispatch_unblocked`, because the same operation may also
-    remove that job.
+    Today, `dispatch_unblocked` does this later, because the same operation may remove that job too.
     """
-    if queue.level < DEPARTURES_LEVEL:
+    if not queue.rules.dispatches_after_removals:
         reservation_ended(queue, tube)
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 
 from raftd.jobs.auth.users import Access
-from raftd.jobs.body_locations import Bodies
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.allowances import Space, Usage
 from raftd.jobs.capacity.kept_data import Kept
+from raftd.jobs.containers.body_locations import Bodies
 from raftd.jobs.containers.id_table import IdTable
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.kept_errors import ErrorUse, KeptErrors
@@ -19,6 +19,7 @@ from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind, Timers
 from raftd.jobs.containers.value_table import Values
+from raftd.jobs.levels.rules import select_rules
 from raftd.jobs.model.job import NO_ACTIVITY, Activity, Job, SessionKey
 from raftd.jobs.model.job_events import JobEventKind, JobListener, RunSessions
 from raftd.jobs.model.policy_record import NO_POLICY_RECORD, PolicyRecord
@@ -37,7 +38,6 @@ from raftd.jobs.workflows.tables import Workflows
 from raftd.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.schema import replies as r
 from raftd.schema.commands import LowMemory, Settings
-from raftd.schema.levels import CAUSES_LEVEL
 from raftd.schema.operations import AttemptReport
 
 DEFAULT_TUBE = "default"
@@ -127,7 +127,7 @@ class Queue:
     """
 
     def __init__(self, costs: Costs = COSTS) -> None:
-        """`costs` takes effect at feature level 2 and must be the same on all nodes."""
+        """`costs` must be the same on all nodes."""
         self.applied_index = 0
         self.now_ms = 0
         self.settings = Settings(MAX_JOB_BYTES, SESSION_TIMEOUT_MS)
@@ -141,8 +141,7 @@ class Queue:
         #: they count ("" for a declared tube, which already counts).
         self.kept_by_pause: dict[str, str] = {}
         self.space = Space()
-        #: Derived from the state after each entry, since feature level 9
-        #: (`capacity/kept_data_eviction.py`).
+        #: Derived from the state after each entry (`capacity/kept_data_eviction.py`).
         self.usage = Usage()
         self.upkeep_due_ms: int | None = None
         self.kept = Kept()
@@ -160,8 +159,8 @@ class Queue:
         #: Listeners for job events and measurements. Not part of the state.
         self.on_job_event: JobListener = ignore_job_event
         self.observer = MeasurementListener()
-        #: Feature level of the cluster. 0 until all nodes have been connected at the same time.
-        self.level = 0
+        self._level = 0
+        self.rules = select_rules(0)
         self.jobs: IdTable[Job] = IdTable()
         #: The locations of the bodies on this node. Not part of the state.
         self.bodies = Bodies()
@@ -205,6 +204,15 @@ class Queue:
             del tube.ungrouped
 
     @property
+    def level(self) -> int:
+        """The cluster's feature level. It is 0 until all nodes have been connected at once."""
+        return self._level
+
+    @level.setter
+    def level(self, level: int) -> None:
+        self._level, self.rules = level, select_rules(level)
+
+    @property
     def items(self) -> int:
         """Approximate state size in job equivalents. A tube or session counts as twelve jobs."""
         records = (
@@ -239,11 +247,13 @@ class Queue:
 
     def reject_for_lack_of(self, resource: r.Resource) -> r.OutOfMemory:
         """Return the reply to a request that needs more of `resource` than is available."""
-        return r.OutOfMemory(resource if self.level >= CAUSES_LEVEL else None)
+        return r.OutOfMemory(resource if self.rules.states_causes else None)
 
     def select_costs(self) -> None:
-        """Select the costs for the current feature level."""
-        self.costs = self._costs_since_level_2 if self.level >= 2 else COSTS_BEFORE_LEVEL_2
+        """Select the costs for the next entry. An entry that raises the level keeps its costs."""
+        self.costs = (
+            self._costs_since_level_2 if self.rules.limits_all_work else COSTS_BEFORE_LEVEL_2
+        )
 
     def charge_to_batch(self, steps: int) -> None:
         """Count steps that the gateway already budgeted, and raise the entry's limit to match."""

@@ -10,7 +10,7 @@ from raftd.limits import LIMITS, MAX_JOB_BYTES, MIN_FREE_DISK_BYTES, TICK_MS, Li
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.raft.state import RaftConfig
 from raftd.schema.commands import Settings
-from raftd.schema.levels import BODY_FILES_LEVEL, FEATURE_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL
 
 
 class NodeConfig(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
             return machine.settings
         if (
             self.has_default_job_size
-            and machine.level < BODY_FILES_LEVEL
+            and not machine.rules.has_body_files
             and machine.settings_index
             and machine.settings.max_job_size == MAX_JOB_BYTES
         ):

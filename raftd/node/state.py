@@ -23,7 +23,6 @@ from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.ready import HardState
-from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL, LARGE_RESULTS_LEVEL
 from raftd.storage.store import Opened, Store
 
 
@@ -142,7 +141,7 @@ class NodeState(ABC):
     @property
     def max_result_size(self) -> int:
         """The maximum size of a job's result in bytes."""
-        is_old = self.machine.level < LARGE_RESULTS_LEVEL
+        is_old = not self.machine.rules.has_large_results
         return max(MAX_OLD_RESULT_BYTES, 0 if is_old else self.max_job_size)
 
     @property
@@ -171,12 +170,12 @@ class NodeState(ABC):
     @property
     def supports_client_sessions(self) -> bool:
         """Whether all nodes in the cluster support client sessions."""
-        return self.machine.level >= CLIENTS_LEVEL
+        return self.machine.rules.has_client_sessions
 
     @property
     def supports_users(self) -> bool:
         """Whether all nodes in the cluster support users."""
-        return self.machine.level >= ACCESS_LEVEL
+        return self.machine.rules.has_access_control
 
     @property
     def has_users(self) -> bool:

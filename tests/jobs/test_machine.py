@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from raftd.jobs import queries
-from raftd.jobs.containers.idempotency_keys import KEY_WINDOW_MS, MAX_EVICTIONS
+from raftd.jobs.containers.idempotency_keys import KEY_WINDOW_MS
+from raftd.jobs.levels.old_limits import MAX_EVICTIONS
 from raftd.jobs.step_budget import COSTS, COSTS_BEFORE_LEVEL_2
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
@@ -486,7 +487,7 @@ def test_idempotency_keys_expire(level, remaining):
 
 
 def test_the_number_of_idempotency_keys_is_limited_below_level_9(monkeypatch):
-    monkeypatch.setattr("raftd.jobs.containers.idempotency_keys.MAX_OLD_KEYS", 3)
+    monkeypatch.setattr("raftd.jobs.levels.old_limits.MAX_KEYS", 3)
     queue = Queue(8)
     queue.do(*(many(b"x", key=f"k{n}") for n in range(5)))
     assert list(queue.machine.keys.used) == ["k2", "k3", "k4"]

@@ -10,11 +10,13 @@ from raftd.limits import MAX_SCHEDULES
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import SCHEDULE_UPDATE_LEVEL, SCHEDULES_LEVEL
+from raftd.schema.levels import SCHEDULE_UPDATE_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Quota, SetQuota
 from tests.jobs.auth.harness import ROOT, Secured
 from tests.jobs.harness import JOB, Schedules
+
+SCHEDULES_LEVEL = 7
 
 
 def test_each_occurrence_is_put_once_despite_leader_changes():

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from raftd.jobs.model.session import NO_NODE, AnySession, ClientSession
 from raftd.jobs.state import Queue
 from raftd.schema import users as g
-from raftd.schema.levels import ACCESS_LEVEL
 
 
 def find_user(queue: Queue, session: AnySession) -> str:
@@ -28,7 +27,7 @@ def record(
 
     If the action can remove the acting user, look up the name first and pass it as `user`.
     """
-    if queue.level < ACCESS_LEVEL:
+    if not queue.rules.has_access_control:
         return
     node, _ = (
         (session.attached_to or (NO_NODE, 0)) if isinstance(session, ClientSession) else session.key

@@ -16,7 +16,6 @@ from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BUDGETS_LEVEL, RESERVATION_OWNER_LEVEL
 from raftd.schema.users import ALL_TUBES, Right
 
 Refusal = r.NotAuthorized | r.NotFound
@@ -41,7 +40,7 @@ def identity(queue: Queue, session: AnySession) -> str:
 
 def log_out(queue: Queue, session: AnySession) -> None:
     """End the login of a session that closes. Its user will own the errors of its jobs."""
-    session.owner = identity(queue, session) if queue.level >= BUDGETS_LEVEL else ""
+    session.owner = identity(queue, session) if queue.rules.has_budgets else ""
     session.login = None
 
 
@@ -96,14 +95,12 @@ def refuse_job(queue: Queue, session: AnySession, job: Job) -> Refusal:
     A job that the session cannot read is reported as not found.
     """
     can_read = has_right(queue, session, Right.READ, job.tube)
-    return (
-        r.NotAuthorized() if can_read and queue.level >= RESERVATION_OWNER_LEVEL else r.NotFound()
-    )
+    return r.NotAuthorized() if can_read and queue.rules.owns_reservations else r.NotFound()
 
 
 def job_reserved(queue: Queue, session: AnySession, job: Job) -> None:
     """Store the user that reserved `job`."""
-    if queue.level >= RESERVATION_OWNER_LEVEL:
+    if queue.rules.owns_reservations:
         queue.access.holders[job.id] = queue.access.identity(session.login, queue.now_ms)
 
 

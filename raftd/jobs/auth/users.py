@@ -117,7 +117,7 @@ class Access:
         self.records: deque[Record] = deque(maxlen=MAX_AUDIT_RECORDS)
         self.tube_audit_records: deque[Record] = deque(maxlen=MAX_AUDIT_RECORDS)
         #: User (`identity`) that reserved each job, by job id. Reservations that were made before
-        #: the first user was added or before `RESERVATION_OWNER_LEVEL` are not tracked.
+        #: the first user was added or without `Rules.owns_reservations` are not tracked.
         self.holders: dict[int, str] = {}
         #: Number of tubes that each user (`identity`) has declared, or keeps with a pause.
         self.tube_counts: Counter[str] = Counter()

@@ -14,6 +14,5 @@ Read `sizes.py`, `allowances.py` and `memory_estimate.py`, then `request_costs.p
 `kept_data_eviction.py` ends each entry, with the steps in `kept_data_removal.py`.
 `abandoned_sets.py` finds the sets that must not stop producers. `framework_results.py` stores the
 results of the frameworks, and `memory_and_disk_limits.py` tracks low memory and disk space.
-`old_levels.py` has the rules below feature level 10, and `upgrade_sweep.py` converts their state.
 `largest_holders.py` serves `raftd status`.
 """

@@ -1,8 +1,8 @@
 """The sets of results that no work is expected to free (docs/reference/limits.md: Kept data).
 
 Sets count toward the limit so that producers wait until running work has freed them. No work frees
-an *abandoned* set, so from feature level 11 it does not count, and it is dropped when jobs need its
-space. Until then, a parent that is replayed still finds its results.
+an *abandoned* set, so it does not count, and it is dropped when jobs need its space. Until then, a
+parent that is replayed still finds its results.
 
 A set is abandoned if its parent is dead or buried, or if it is *idle*: it has had no new member for
 an hour. The jobs of an idle set may be in a long backlog, so it counts while a backlog exists.
@@ -15,7 +15,6 @@ from raftd.jobs.capacity.allowances import COUNTED_SETS_SHARE, MIN_SHARE, share_
 from raftd.jobs.containers.result_sets import ResultSet
 from raftd.jobs.model.job import JobState
 from raftd.jobs.state import Queue
-from raftd.schema.levels import ABANDONED_SETS_LEVEL
 
 #: The time without a new member after which a set is idle.
 IDLE_MS = 3_600_000
@@ -27,7 +26,7 @@ _IDLE_BYTES_PER_JOB = COUNTED_SETS_SHARE * sizes.JOB
 def count_exempt_bytes(queue: Queue) -> int:
     """Return the memory of the abandoned sets that does not count toward the limit."""
     _classify_changed(queue)  # at all levels, so that an upgrade need not visit all sets
-    if queue.level < ABANDONED_SETS_LEVEL:
+    if not queue.rules.exempts_abandoned_sets:
         return 0
     sets, counts = queue.sets, queue.counts
     idle_store_bytes = max(0, queue.kept.sets.tube_bytes - sets.active.count * sizes.VALUE_TUBE)
@@ -46,7 +45,7 @@ def find_displaced(queue: Queue) -> ResultSet | None:
     sets, pool, limit_bytes = queue.sets, queue.kept.sets, queue.space.limit_bytes
     set_bytes = min(pool.size_bytes + pool.tube_bytes, share_of(limit_bytes, COUNTED_SETS_SHARE))
     if (
-        queue.level < ABANDONED_SETS_LEVEL
+        not queue.rules.exempts_abandoned_sets
         or queue.usage.job_bytes + set_bytes <= limit_bytes
         or sets.stopped_bytes + sets.idle_bytes <= share_of(limit_bytes, MIN_SHARE)
     ):
@@ -58,7 +57,7 @@ def find_next_idle_ms(queue: Queue) -> int | None:
     """Return the log time at which the next set becomes idle, or None."""
     _classify_changed(queue)
     oldest = queue.sets.active.min()
-    return oldest[0] + IDLE_MS if oldest and queue.level >= ABANDONED_SETS_LEVEL else None
+    return oldest[0] + IDLE_MS if oldest and queue.rules.exempts_abandoned_sets else None
 
 
 def abandon_next_idle(queue: Queue) -> bool:

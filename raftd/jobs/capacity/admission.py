@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from raftd.jobs.auth import quotas
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity import allowances, old_levels, released_clients
+from raftd.jobs.capacity import allowances, released_clients
 from raftd.jobs.capacity.request_costs import Cost, Rejection
+from raftd.jobs.levels import old_limits
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import overflow_and_dead_letters
 from raftd.jobs.state import Queue
 from raftd.schema import replies as r
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
 from raftd.schema.operations import Put
 
 
@@ -26,7 +26,7 @@ def is_follow_up(queue: Queue, session: AnySession, claim: bool | None = None) -
     A claim names no reservation, because Celery deletes a job before its task runs. Any user who
     may work could obtain a reservation anyway.
     """
-    if queue.level < ADMISSION_LEVEL:
+    if not queue.rules.enforces_limits:
         return False
     if claim is None:
         return session.reserved.count > 0
@@ -49,7 +49,7 @@ def is_from_producer(queue: Queue, session: AnySession | None, put: object) -> b
             released_clients.is_value(put)
             or (not unique.replaces and (put.tube, unique.key) in queue.policies.unique)
         ):
-            return queue.level < ADMISSION_LEVEL
+            return not queue.rules.enforces_limits
         claim = put.is_follow_up
     return not (claim if session is None else is_follow_up(queue, session, claim))
 
@@ -81,10 +81,10 @@ def admit(
     are admitted only if each would be admitted without evicting a job, and otherwise nothing
     changes (I51).
     """
-    if queue.level < BUDGETS_LEVEL:
-        return old_levels.admit(queue, payer, cost, is_started, run)
     if cost.largest_bytes > queue.settings.max_job_size:
         return r.JobTooBig()
+    if not queue.rules.enforces_limits:
+        return old_limits.admit(queue, payer, cost, is_started, run)
     usage, memory_bytes = queue.usage, cost.memory_bytes
     is_near_limit = 0 < queue.space.limit_bytes < usage.queue_bytes + memory_bytes
     # This is `rejects_producers`, without the cost of a call for each put.
@@ -139,7 +139,12 @@ def _check_space(queue: Queue, cost: Cost, is_started: bool, is_trial: bool) -> 
     if needs_memory and memory_bytes > space.limit_bytes:
         return r.JobTooBig()  # it would not even fit in an empty queue
     if is_started:
-        lacks_memory = needs_memory and usage.stored_bytes + memory_bytes > space.max_stored_bytes
+        max_bytes = (
+            space.max_stored_bytes
+            if queue.rules.has_budgets
+            else old_limits.find_max_stored_bytes(space)
+        )
+        lacks_memory = needs_memory and usage.stored_bytes + memory_bytes > max_bytes
         lacks_disk = needs_disk and usage.disk_bytes + disk_bytes > space.max_disk_bytes
         space.is_exhausted |= (lacks_memory or lacks_disk) and not is_trial
     else:

@@ -74,7 +74,7 @@ class Space(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     the memory limit, unless the queue was already larger when the limit was set. The second is the
     size of the queue when disk space became low. `is_exhausted` means that started work has been
     rejected, and the queue has not shrunk since. `swept_id` is the last job that a running sweep
-    has visited (`upgrade_sweep.py`).
+    has visited (`levels/upgrade_sweep.py`).
 
     `disk_limit_bytes` and `disk_minimum_bytes` are from the last `DiskLimit`, or 0.
     `set_base_bytes` is the size of the sets when disk space became low. Sets whose newest member is

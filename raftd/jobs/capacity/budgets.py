@@ -23,7 +23,6 @@ from raftd.jobs.capacity.allowances import (
 from raftd.jobs.capacity.kept_data import Holding, Pool
 from raftd.jobs.containers.result_sets import ResultSet
 from raftd.jobs.state import Queue
-from raftd.schema.levels import BORROWING_LEVEL
 
 Resource = Literal["memory", "disk"]
 
@@ -87,7 +86,7 @@ def _list_excesses(queue: Queue, resource: Resource) -> Iterator[Excess]:
 def _find_unused_memory(queue: Queue, pool: Pool) -> int:
     """Return the size that `pool` can reach without taking memory from any other data."""
     kept, limit_bytes = queue.kept, queue.space.limit_bytes
-    if queue.level < BORROWING_LEVEL or pool is kept.sets or pool is kept.errors:
+    if not queue.rules.borrows_memory or pool is kept.sets or pool is kept.errors:
         return 0
     set_bytes, error_bytes = weigh(kept.sets, "memory"), weigh(kept.errors, "memory")
     free_bytes = limit_bytes - queue.usage.job_bytes - set_bytes - error_bytes

@@ -30,7 +30,6 @@ from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import overflow_and_dead_letters, removal
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
-from raftd.schema.levels import DEPARTURES_LEVEL
 from raftd.schema.operations import NewJob
 from raftd.schema.policy import NO_POLICY
 from raftd.schema.tube_purposes import VALUE_DELAY_S, find_store, to_mark_key
@@ -66,7 +65,7 @@ def store(
     if old is not None:
         reservations.dequeue(queue, old)
         departure = Departure.REPLACED
-        if not is_pinned and queue.level >= DEPARTURES_LEVEL:
+        if not is_pinned and queue.rules.counts_departures:
             departure = Departure.VALUE_OVERWRITTEN
         placement.remove(queue, old, departure, old.keeper.owner or "")
     if old is not None and is_pinned:

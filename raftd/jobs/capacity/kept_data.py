@@ -4,8 +4,8 @@ The tables of idempotency keys, errors, results and values report their items he
 toward one budget (`budgets.py`). An owner is a user (`Access.identity`), or "" if there was none.
 
 Each size has two parts: `size_bytes` is the memory, and `large_bytes` is the size of the bodies
-that are only on disk. The space on disk is at most their sum. Since feature level 10, the budgets
-also count `tube_bytes`, for the tubes of an owner's values and the stores of an owner's sets.
+that are only on disk. The space on disk is at most their sum. The budgets also count
+`tube_bytes`, for the tubes of an owner's values and the stores of an owner's sets.
 """
 
 from __future__ import annotations

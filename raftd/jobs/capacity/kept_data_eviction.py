@@ -11,11 +11,11 @@ from raftd.jobs.capacity import (
     kept_data_removal,
     memory_and_disk_limits,
     memory_estimate,
-    upgrade_sweep,
 )
 from raftd.jobs.capacity.allowances import WORK_SHARE
 from raftd.jobs.capacity.budgets import Excess, weigh
 from raftd.jobs.capacity.kept_data_removal import MAX_REMOVALS, MAX_RENEWALS
+from raftd.jobs.levels import upgrade_sweep
 from raftd.jobs.state import Queue
 
 #: Keys and retained results are removed in whole seconds, so that they need few entries of their

@@ -15,7 +15,6 @@ from raftd.jobs.containers.result_sets import ABANDONED, BY_AGE, ResultSet, SetK
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.model.job import Value
 from raftd.jobs.state import Queue
-from raftd.schema.levels import ABANDONED_SETS_LEVEL
 from raftd.schema.tube_purposes import find_tube_of_key
 
 #: Number of kept items that an entry removes, unless it has added more. The leader appends further
@@ -97,7 +96,7 @@ def choose_set(queue: Queue, holding: Holding, resource: Resource) -> ResultSet:
     largest = queue.sets.by_key[key]
     if _LARGE_SET_DIVISOR * weigh(largest, resource) > weigh(holding, resource):
         return largest
-    if queue.level >= ABANDONED_SETS_LEVEL:
+    if queue.rules.exempts_abandoned_sets:
         item = holding.items[ABANDONED].max()
         return queue.sets.by_key[item[-1]] if item else largest
     id, key = holding.items[BY_AGE].at(0)

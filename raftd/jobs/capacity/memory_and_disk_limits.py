@@ -13,7 +13,6 @@ from raftd.jobs.capacity.allowances import (
 from raftd.jobs.capacity.budgets import weigh
 from raftd.jobs.state import Queue
 from raftd.schema.commands import DiskLimit, DiskSpace, LowMemory, MemoryLimit
-from raftd.schema.levels import BUDGETS_LEVEL
 
 
 def set_memory_limit(queue: Queue, limit: MemoryLimit) -> None:
@@ -36,7 +35,7 @@ def _restart_memory_allowance(queue: Queue) -> None:
 def _restart_disk_allowance(queue: Queue, allowance_bytes: int) -> None:
     space = queue.space
     space.disk_base_bytes = queue.usage.disk_bytes if allowance_bytes else 0
-    if queue.level >= BUDGETS_LEVEL:
+    if queue.rules.has_budgets:
         space.set_base_bytes = weigh(queue.kept.sets, "disk") if allowance_bytes else 0
 
 

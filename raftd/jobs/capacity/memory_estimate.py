@@ -12,7 +12,6 @@ from __future__ import annotations
 from raftd.jobs.capacity import abandoned_sets, sizes
 from raftd.jobs.capacity.allowances import COUNTED_SETS_SHARE, Usage, share_of
 from raftd.jobs.state import Queue
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL, TURNS_LEVEL
 
 
 def measure(queue: Queue, usage: Usage | None = None) -> Usage:
@@ -28,8 +27,8 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     other_bytes = len(clients.sessions) * sizes.SESSION + queue.watches * sizes.WATCH
     for gateway in queue.gateways.values():
         other_bytes += len(gateway.sessions) * sizes.CONNECTION
-    has_margins = queue.level >= ADMISSION_LEVEL
-    if queue.level >= TURNS_LEVEL:
+    has_margins = queue.rules.enforces_limits
+    if queue.rules.takes_turns:
         other_bytes += (len(queue.tubes) + queue.workflows.group_count) * sizes.TURN
     # This runs after each entry, so skip the tables that are empty.
     if queue.activities:
@@ -48,9 +47,9 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         count = values.expiring.count
         stored_bytes += count * (sizes.VALUE - sizes.JOB) + values.key_bytes
         stored_bytes -= values.kept_bytes
-        if count and queue.level >= BUDGETS_LEVEL:
+        if count and queue.rules.has_budgets:
             stored_bytes -= len(values.by_tube) * sizes.TUBE
-            other_bytes -= len(values.by_tube) * sizes.TURN * (queue.level >= TURNS_LEVEL)
+            other_bytes -= len(values.by_tube) * sizes.TURN * (queue.rules.takes_turns)
         other_bytes += (counts.delayed - count) * (sizes.TIMER + has_margins * sizes.DELAYED)
     if counts.buried and has_margins:
         other_bytes += counts.buried * sizes.BURIED
@@ -60,7 +59,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     if side_tables.size_bytes:
         other_bytes += side_tables.size_bytes - side_tables.put_bytes - kept.errors.size_bytes
         stored_bytes += side_tables.put_bytes + workflows.child_count * sizes.CHILD
-        if queue.space.swept_id is None:  # see `upgrade_sweep.py`
+        if queue.space.swept_id is None:  # see `levels/upgrade_sweep.py`
             stored_bytes += len(policies.unique) * sizes.UNIQUE_KEY + policies.unique_key_bytes
     if workflows.group_count:
         tubes = min(len(queue.tubes), workflows.group_count)
@@ -77,7 +76,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         other_bytes += access.grants_and_tokens * sizes.GRANT_OR_TOKEN
     usage = usage or queue.usage
     usage.queue_bytes = usage.job_bytes = stored_bytes + other_bytes
-    if kept.sets.size_bytes and queue.level >= BUDGETS_LEVEL:
+    if kept.sets.size_bytes and queue.rules.has_budgets:
         max_bytes = share_of(queue.space.limit_bytes, COUNTED_SETS_SHARE)
         set_bytes = kept.sets.size_bytes + kept.sets.tube_bytes
         usage.queue_bytes += min(set_bytes - abandoned_sets.count_exempt_bytes(queue), max_bytes)
@@ -102,7 +101,7 @@ def estimate_uncounted_bytes(queue: Queue) -> int:
 
 def _estimate_kept_bytes(queue: Queue) -> int:
     kept = queue.kept
-    return kept.size_bytes + (kept.tube_bytes if queue.level >= BUDGETS_LEVEL else 0)
+    return kept.size_bytes + (kept.tube_bytes if queue.rules.has_budgets else 0)
 
 
 def estimate_bytes(queue: Queue) -> int:

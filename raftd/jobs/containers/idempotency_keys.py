@@ -18,9 +18,6 @@ from raftd.schema.replies import InsertedMany, KeyReused
 #: Lifetime of an idempotency key in milliseconds of log time (one hour). Producers retry within
 #: seconds or minutes.
 KEY_WINDOW_MS = 3_600_000
-#: Below feature level 9: the maximum number of keys, and of keys evicted per insertion.
-MAX_OLD_KEYS = 100_000
-MAX_EVICTIONS = 16
 
 
 class KeyUse(NamedTuple):
@@ -86,21 +83,6 @@ class IdempotencyKeys:
             return False
         self.forget(key)
         return True
-
-    # -- below feature level 9 ----------------------------------------------------------------
-
-    def trim(self, now_ms: int) -> None:
-        """Evict old keys that have expired or exceed `MAX_OLD_KEYS`."""
-        for _ in range(MAX_EVICTIONS):
-            if len(self.used) > MAX_OLD_KEYS:
-                self.evict(1)
-            elif not self.remove_expired(now_ms):
-                return
-
-    def evict(self, count: int) -> None:
-        """Remove up to `count` of the oldest keys."""
-        for _ in range(min(count, len(self.used))):
-            self.forget(next(iter(self.used)))
 
 
 def _describe(key: str, used: KeyUse) -> tuple[str, int]:

@@ -18,7 +18,6 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.policies import tube_expiry
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import parents_and_replacements
-from raftd.schema.levels import IDLE_PERIODS_LEVEL
 
 #: A log time that is never reached. A suspended timer is set to this time plus its period.
 _SUSPENDED_MS = 1 << 60
@@ -28,7 +27,7 @@ _MAX_DELAY_MS = 1_000
 
 def is_interrupted(queue: Queue, due_ms: int) -> bool:
     """Return whether the cluster was unavailable when a timer that fires now was due."""
-    return queue.level >= IDLE_PERIODS_LEVEL and queue.now_ms - due_ms > _MAX_DELAY_MS
+    return queue.rules.restarts_idle_periods and queue.now_ms - due_ms > _MAX_DELAY_MS
 
 
 def suspend(queue: Queue) -> None:
@@ -45,7 +44,7 @@ def suspend(queue: Queue) -> None:
 
 def restart(queue: Queue) -> None:
     """Begin the suspended idle periods, if there are any."""
-    if queue.level < IDLE_PERIODS_LEVEL:
+    if not queue.rules.restarts_idle_periods:
         return
     while (timer := queue.timers.max()) is not None and timer[0] >= _SUSPENDED_MS:
         due_ms, kind, id = timer

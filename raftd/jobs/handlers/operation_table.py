@@ -25,17 +25,16 @@ from raftd.jobs.auth.permissions import (
     require_use,
     require_user,
 )
-from raftd.jobs.capacity import admission, old_levels
 from raftd.jobs.handlers import job_operations as jobs
 from raftd.jobs.handlers import put_runs, puts, replay, schedules, successors, values
 from raftd.jobs.handlers import tube_operations as tubes
+from raftd.jobs.levels import old_requests
 from raftd.jobs.model.session import AnySession, ClientSession, ConnectionSession
 from raftd.jobs.sessions import clients, connections, subscriptions, workers
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BUDGETS_LEVEL
 from raftd.schema.users import Right
 
 #: Applies a command or operation. The reply is None if the session waits for a job.
@@ -98,11 +97,11 @@ _delete_each = _for_each_job(jobs.delete)
 
 
 def _delete(queue: Queue, session: AnySession, delete: o.Delete) -> r.Reply | None:
-    if delete.result and queue.level < BUDGETS_LEVEL:
-        payer = admission.find_payer(queue, session)
-        if rejection := old_levels.admit_results(queue, session, payer, delete):
-            return rejection
-    return _delete_each(queue, session, delete)
+    if not delete.result or queue.rules.has_budgets:
+        return _delete_each(queue, session, delete)
+    return old_requests.admit_results(queue, session, delete) or _delete_each(
+        queue, session, delete
+    )
 
 
 #: Translations from connection commands to operations.

@@ -12,7 +12,6 @@ from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.workflows import parents_and_replacements
 from raftd.schema import replies as r
-from raftd.schema.levels import WORKFLOW_ENDINGS_LEVEL
 from raftd.schema.users import Right
 
 
@@ -28,7 +27,7 @@ def is_abandoned(queue: Queue, id: int) -> bool:
     Its children continue, and must be able to put their successors and siblings. This also applies
     if the parent's outcome is no longer known.
     """
-    if queue.level < WORKFLOW_ENDINGS_LEVEL or id > queue.last_id:
+    if not queue.rules.children_outlive_parents or id > queue.last_id:
         return False
     if id in queue.jobs or id in queue.workflows.parents:
         return False

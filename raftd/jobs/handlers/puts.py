@@ -13,13 +13,13 @@ from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.capacity import (
     admission,
     framework_results,
-    old_levels,
     released_clients,
     request_costs,
 )
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.handlers import parent_closing, unique_puts, values
+from raftd.jobs.levels import old_limits, old_requests
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import AnySession, ConnectionSession
 from raftd.jobs.model.tube import Tube
@@ -28,7 +28,6 @@ from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL, KEPT_DATA_LEVEL
 from raftd.schema.users import Right
 
 _TEMPLATE, _BODY = attrgetter("pri", "delay_ms", "ttr_ms"), attrgetter("body")
@@ -58,8 +57,8 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
         reply = _put_with_notices(queue, session, put, put.notices)
     if key and type(reply) is r.InsertedMany:
         queue.keys.add(key, KeyUse(now_ms, put.fingerprint, reply.first, reply.count))
-        if queue.level < ADMISSION_LEVEL:
-            queue.keys.trim(now_ms)
+        if not queue.rules.enforces_limits:
+            old_limits.trim_keys(queue.keys, now_ms)
     return reply
 
 
@@ -67,7 +66,7 @@ def _put_with_notices(
     queue: Queue, session: AnySession, put: o.Put, notices: o.Notices
 ) -> r.OperationReply:
     may_put = queue.access.allows(session.login, Right.PUT, notices.tube, queue.now_ms)
-    if queue.level < BUDGETS_LEVEL or not may_put:
+    if not queue.rules.has_budgets or not may_put:
         return _put_new(queue, session, replace(put, notices=None))
     notices = notices._replace(owner=permissions.identity(queue, session))
     reply = _put_new(queue, session, replace(put, notices=notices))
@@ -88,14 +87,12 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
     count = cost.jobs
     queue.charge_to_batch(count * queue.costs.job)
     if put.unique is not None:
-        if queue.level < ADMISSION_LEVEL and (
-            rejection := old_levels.check_unique_put(
-                queue, admission.find_payer(queue, session), cost
-            )
+        if not queue.rules.enforces_limits and (
+            rejection := old_requests.check_unique_put(queue, session, cost)
         ):
             return rejection
         existing = unique_keys.find_unique_job(queue, put.tube, put.unique.key)
-        if existing is None and queue.level >= KEPT_DATA_LEVEL and released_clients.is_value(put):
+        if existing is None and queue.rules.has_kept_data and released_clients.is_value(put):
             value = released_clients.to_set_value(put, put.unique)
             return values.store_value(queue, session, value, put, cost)
         if put.unique.replaces:

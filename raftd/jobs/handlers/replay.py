@@ -21,12 +21,6 @@ from raftd.jobs.state import Queue
 from raftd.jobs.workflows import parents_and_replacements
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r
-from raftd.schema.levels import (
-    DEPARTURES_LEVEL,
-    KEPT_DATA_LEVEL,
-    REPLAYS_LEVEL,
-    UNIQUE_LEVEL,
-)
 from raftd.schema.operations import Clear, Replay, Selection
 
 
@@ -103,7 +97,7 @@ def clear(queue: Queue, session: AnySession, operation: Clear) -> r.Replayed:
         lambda job: job.tube is tube and job.state is JobState[state.upper()],
         lambda job: type(job_operations.delete(queue, session, job.id)) is r.Deleted,
     )
-    if queue.level < KEPT_DATA_LEVEL or not released_clients.is_cleared_routinely(tube.name):
+    if not queue.rules.has_kept_data or not released_clients.is_cleared_routinely(tube.name):
         _record(queue, session, f"clear-{state}", tube.name, after, reply)
     return reply
 
@@ -144,9 +138,10 @@ def _record(
 ) -> None:
     """Add an audit record, unless this step is a continuation or all its jobs were skipped."""
     is_continued = after and (
-        queue.level < REPLAYS_LEVEL or audit.was_recorded_last(queue, session, action, tube)
+        not queue.rules.audits_partial_replays
+        or audit.was_recorded_last(queue, session, action, tube)
     )
-    is_rejected = reply.skipped and not reply.done and queue.level >= UNIQUE_LEVEL
+    is_rejected = reply.skipped and not reply.done and queue.rules.omits_skipped_replays
     if not is_continued and not is_rejected:
         audit.record(queue, session, action, tube)
 
@@ -157,7 +152,7 @@ def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) 
     target = job.tube.name
     if operation.action == "move":
         target = operation.to or queue.policy_record(job).origin
-    if queue.level >= UNIQUE_LEVEL and unique_keys.is_key_taken(queue, job, target):
+    if queue.rules.keeps_keys_of_dead_jobs and unique_keys.is_key_taken(queue, job, target):
         return False
     if parents_and_replacements.is_outdated(queue, job, target):
         return False
@@ -180,8 +175,8 @@ def _move(queue: Queue, session: AnySession, job: Job, name: str) -> bool:
 
 
 def _admit(queue: Queue, job: Job, target: Tube) -> bool:
-    """Return whether `job` can move to `target`. Below feature level 10, this can evict jobs."""
-    if queue.level >= DEPARTURES_LEVEL:
+    """Return whether `job` can move to `target`. Older levels evict jobs to make room."""
+    if queue.rules.replays_without_evicting:
         return overflow_and_dead_letters.has_room(target, 1, len(job.body))
     before = job.tube
     if not overflow_and_dead_letters.make_room(queue, target, 1, len(job.body)):

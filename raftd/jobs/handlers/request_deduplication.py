@@ -16,7 +16,6 @@ from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.commands import SessionRequest
-from raftd.schema.levels import DAMAGED_BODIES_LEVEL, OPERATIONS_LEVEL
 
 #: Maximum number of unconfirmed replies per session. Every node stores them.
 MAX_UNCONFIRMED_REPLIES = 1_024
@@ -35,7 +34,9 @@ def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) 
     if id <= session.last_id:
         # A refusal means that a request had no effect, so it must not replace a stored reply. Only
         # a reserve is checked again, because its reply contains jobs.
-        keeps_reply = type(operation) is not o.Reserve and queue.level >= OPERATIONS_LEVEL
+        keeps_reply = (
+            type(operation) is not o.Reserve and queue.rules.keeps_replies_after_revocation
+        )
         if refusal is None or (keeps_reply and id in session.replies):
             _repeat_reply(queue, session, id, operation)
         else:
@@ -76,7 +77,7 @@ def _repeat_reply(queue: Queue, session: ClientSession, id: int, operation: o.Op
         send_reply(queue, session, id, reply)
     elif (
         type(operation) is o.Reserve
-        and queue.level >= DAMAGED_BODIES_LEVEL
+        and queue.rules.sets_damaged_jobs_aside
         and damaged_bodies.are_set_aside(queue, reply)
     ):
         _reserve_again(queue, session, id, operation)

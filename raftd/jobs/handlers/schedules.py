@@ -7,14 +7,17 @@ stored, so each job is put once, regardless of leader changes.
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from raftd.jobs import placement
-from raftd.jobs.auth import audit, permissions, quotas
+from raftd.jobs.auth import audit, permissions
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity import admission, old_levels, request_costs, sizes
+from raftd.jobs.capacity import admission, request_costs, sizes
 from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.containers.schedule_table import Schedule, plan_bytes
+from raftd.jobs.levels import old_requests
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies.defaults import apply_defaults
@@ -22,20 +25,13 @@ from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.commands import Tick
-from raftd.schema.levels import (
-    ADMISSION_LEVEL,
-    CAUSES_LEVEL,
-    QUOTA_CHARGES_LEVEL,
-    SCHEDULE_UPDATE_LEVEL,
-    SCHEDULES_LEVEL,
-)
 
 
 def tick(queue: Queue, tick: Tick) -> None:
     """Apply a tick: an occurrence is due, or the leader has determined when the next one is.
 
-    Since `SCHEDULES_LEVEL`, a tick with `next_ms` before `due_ms` reschedules the occurrence after
-    a clock correction. A tick is ignored if it is a duplicate or the schedule has changed.
+    A tick with `next_ms` before `due_ms` reschedules the occurrence after a clock correction. A
+    tick is ignored if it is a duplicate or the schedule has changed.
     """
     schedules = queue.schedules
     schedule = schedules.by_name.get(tick.name)
@@ -46,7 +42,7 @@ def tick(queue: Queue, tick: Tick) -> None:
         or schedule.next_ms != tick.due_ms
     ):
         return
-    supports_corrections = queue.level >= SCHEDULES_LEVEL
+    supports_corrections = queue.rules.corrects_schedules
     is_correction = supports_corrections and not tick.puts and 0 < tick.next_ms < tick.due_ms
     if 0 < tick.next_ms <= tick.due_ms and not is_correction:
         return
@@ -76,8 +72,8 @@ def tick(queue: Queue, tick: Tick) -> None:
 
 
 def _is_one_time(queue: Queue, schedule: Schedule) -> bool:
-    """Return whether the rules for one-time schedules apply. Lower levels have no such rules."""
-    return schedule.plan.at_ms > 0 and queue.level >= SCHEDULE_UPDATE_LEVEL
+    """Return whether the rules for one-time schedules apply."""
+    return schedule.plan.at_ms > 0 and queue.rules.keeps_schedule_state
 
 
 def _find_owner(queue: Queue, schedule: Schedule) -> User | None:
@@ -87,12 +83,9 @@ def _find_owner(queue: Queue, schedule: Schedule) -> User | None:
 
 
 def _would_overlap(queue: Queue, plan: o.Plan, id: int) -> bool:
-    """Return whether the plan skips overlaps, and the job `id` is unfinished.
-
-    At `SCHEDULES_LEVEL` and above, dead and buried jobs count as finished.
-    """
+    """Return whether the plan skips overlaps, and the job `id` may still run."""
     job = queue.jobs.get(id) if plan.skips_overlap else None
-    if job is None or queue.level < SCHEDULES_LEVEL:
+    if job is None or not queue.rules.ignores_stopped_occurrences:
         return job is not None
     return job.state is not JobState.BURIED and not queue.policy_record(job).dead_reason
 
@@ -101,7 +94,7 @@ def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) ->
     """Create, replace or remove a schedule. Setting an unchanged schedule has no effect."""
     name, plan = operation.name, operation.plan
     user = permissions.identity(queue, session)
-    keeps_state = queue.level >= SCHEDULE_UPDATE_LEVEL
+    keeps_state = queue.rules.keeps_schedule_state
     if (
         keeps_state
         and plan is not None
@@ -116,7 +109,7 @@ def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) ->
     if type(reply) is r.ScheduleSet:
         queue.schedules.owners.pop(name, None)
         queue.schedules.completed.pop((name, user), None)
-        if plan is not None and queue.level >= ADMISSION_LEVEL and queue.access.is_enabled:
+        if plan is not None and queue.rules.enforces_limits and queue.access.is_enabled:
             queue.schedules.owners[name] = user
     if type(reply) is r.ScheduleSet and (exists or plan is not None):
         action = "set-schedule" if plan is not None else "remove-schedule"
@@ -129,10 +122,10 @@ def _admit_plan(
 ) -> Rejection | None:
     """Admit the growth of the table of schedules. A plan that does not grow always passes."""
     growth_bytes = plan_bytes(plan) + (-plan_bytes(existing.plan) if existing else sizes.SCHEDULE)
-    if queue.level < ADMISSION_LEVEL:
-        return old_levels.admit_plan(queue, growth_bytes)
     if growth_bytes <= 0:
         return None
+    if not queue.rules.enforces_limits:
+        return r.OutOfMemory() if queue.is_memory_low else None
     cost = Cost(other_bytes=plan_bytes(plan), memory_bytes=growth_bytes)
     return admission.admit(queue, admission.find_payer(queue, session), cost, is_started=False)
 
@@ -152,22 +145,17 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
         return r.NotFound()
     payer = admission.find_payer(queue, session)
     previous_id = schedule.last_job
-    if queue.level < ADMISSION_LEVEL:
-        # The quota comes first, and any other rejection is reported as a full tube.
-        size_bytes = len(schedule.plan.job.body)
-        if payer is not None and not quotas.has_quota(payer, 1, size_bytes, queue.now_ms):
-            return r.OverQuota()
-        is_rejected = _put(queue, schedule, None) is not None
-        if payer is not None and not (is_rejected and queue.level >= QUOTA_CHARGES_LEVEL):
-            quotas.charge(payer, 1, size_bytes, queue.now_ms)
-        if is_rejected:
-            return r.TubeFull()
-    elif rejection := _put(queue, schedule, payer):
-        states_cause = queue.level >= CAUSES_LEVEL or type(rejection) is r.OverQuota
+    if queue.rules.enforces_limits:
+        rejection = _put(queue, schedule, payer)
+    else:
+        size_bytes, put = len(schedule.plan.job.body), partial(_put, queue, schedule, None)
+        rejection = old_requests.run_schedule(queue, payer, size_bytes, put)
+    if rejection:
+        states_cause = queue.rules.states_causes or type(rejection) is r.OverQuota
         return rejection if states_cause else r.TubeFull()
     audit.record(queue, session, "run-schedule", operation.name)
     reply = r.InsertedMany(schedule.last_job, 1, False)
-    if queue.level >= SCHEDULE_UPDATE_LEVEL and _would_overlap(queue, schedule.plan, previous_id):
+    if queue.rules.keeps_schedule_state and _would_overlap(queue, schedule.plan, previous_id):
         schedule.last_job = previous_id
     return reply
 
@@ -179,7 +167,7 @@ def _put(
     plan = schedule.plan
     put = o.Put(plan.tube, [plan.job], headers=plan.headers, time_limit_ms=plan.time_limit_ms)
     cost = request_costs.of_put(queue, put, put.tubes)
-    if queue.level < ADMISSION_LEVEL:
+    if not queue.rules.enforces_limits:
         cost.largest_bytes = 0  # the size is checked only when the schedule is set
     if rejection := admission.admit(queue, payer, cost, is_started):
         return rejection

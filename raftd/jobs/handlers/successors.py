@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from raftd.jobs.auth import permissions
-from raftd.jobs.capacity import admission, old_levels
+from raftd.jobs.capacity import admission
 from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.handlers import job_operations, puts
+from raftd.jobs.levels import old_requests
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL, TURNS_LEVEL
 
 
 def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r.OperationReply:
@@ -25,15 +25,15 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
     cost = Cost()
     for put in step.puts:
         cost.add_put(queue, put, (put.tube,))
-    if queue.level < BUDGETS_LEVEL:
-        old_levels.add_result(queue, cost, job, step.result)
+    if not queue.rules.has_budgets:
+        old_requests.add_result(queue, cost, job, step.result)
     cost.remove_job(queue, job)
-    if queue.level >= ADMISSION_LEVEL:
+    if queue.rules.enforces_limits:
         is_started = all(put.is_follow_up is not False for put in step.puts)
     else:  # only a step that is no larger than its job passes a limit
         is_started = cost.jobs <= 1 and cost.body_bytes <= len(job.body)
     if rejection := admission.admit(queue, admission.find_payer(queue, session), cost, is_started):
-        can_wait = is_started and queue.level >= TURNS_LEVEL
+        can_wait = is_started and queue.rules.postpones_steps
         return _reject(queue, job, cost, rejection) if can_wait else rejection
     first_id = queue.last_id + 1
     for put in step.puts:

@@ -15,7 +15,6 @@ from raftd.limits import MAX_SESSION_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import PAUSE_QUOTA_LEVEL, PAUSES_LEVEL
 from raftd.schema.policy import PolicyChange
 
 
@@ -35,7 +34,11 @@ def pause(queue: Queue, session: AnySession, pause: o.Pause | c.PauseTube) -> r.
         resume(queue, tube)
         return r.Paused()
     _set_pause(queue, tube, pause.pause_ms)
-    if type(pause) is o.Pause and queue.level >= PAUSES_LEVEL and not queue.find_tube_rejection(1):
+    if (
+        type(pause) is o.Pause
+        and queue.rules.keeps_paused_tubes
+        and not queue.find_tube_rejection(1)
+    ):
         _keep_paused_tube(queue, session, tube)
     return r.Paused()
 
@@ -43,7 +46,7 @@ def pause(queue: Queue, session: AnySession, pause: o.Pause | c.PauseTube) -> r.
 def _keep_paused_tube(queue: Queue, session: AnySession, tube: Tube) -> None:
     if tube.name in queue.kept_by_pause:
         return
-    if tube.is_declared or queue.level < PAUSE_QUOTA_LEVEL:
+    if tube.is_declared or not queue.rules.charges_paused_tubes:
         queue.set_kept_by_pause(tube.name, "")
     elif queue.access.can_keep_tube(session.login, queue.now_ms):
         queue.set_kept_by_pause(tube.name, permissions.identity(queue, session))

@@ -17,7 +17,6 @@ from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.workflows import groups
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import ADMISSION_LEVEL, QUOTA_CHARGES_LEVEL
 from raftd.schema.policy import NO_POLICY
 
 
@@ -26,9 +25,9 @@ def put_duplicate(
 ) -> r.OperationReply:
     """Return the id of the job that has the put's unique key. Only an idempotency key is stored."""
     rejection: Rejection | None = None
-    if queue.level < QUOTA_CHARGES_LEVEL:  # the quota counts a duplicate like any other put
+    if not queue.rules.charges_only_new_jobs:  # the quota counts a duplicate like any other put
         rejection = admission.admit_put(queue, session, replace(cost, growth={}))
-    elif queue.level >= ADMISSION_LEVEL and put.key:
+    elif queue.rules.enforces_limits and put.key:
         rejection = admission.admit_put(
             queue, session, Cost(jobs=1, other_bytes=text_bytes(put.key))
         )

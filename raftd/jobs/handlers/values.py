@@ -6,19 +6,18 @@ from raftd.jobs.auth import permissions
 from raftd.jobs.capacity import (
     admission,
     framework_results,
-    old_levels,
     released_clients,
     request_costs,
 )
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.handlers import unique_puts
+from raftd.jobs.levels import old_requests
 from raftd.jobs.model.job import Keeping
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import unique_keys
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BUDGETS_LEVEL
 from raftd.schema.tube_purposes import find_store
 from raftd.schema.users import Right
 
@@ -47,14 +46,9 @@ def store_value(
         return unique_puts.put_duplicate(queue, session, put, old, cost)
     owner, store = permissions.identity(queue, session), find_store(tube)
     cost.store_as_value(tube, old)
-    if queue.level < BUDGETS_LEVEL:
-        is_pinned = not value.is_final
-        keeping = Keeping(None if is_pinned else owner)
-        old_levels.add_value(queue, cost, put, key.encode(), is_pinned, old)
-        # A released worker does not mark the bookkeeping of a chord as a follow-up.
-        claim = put.is_follow_up is not False
-        is_started = not is_pinned or admission.is_follow_up(queue, session, claim)
-        rejection = admission.admit(queue, admission.find_payer(queue, session), cost, is_started)
+    if not queue.rules.has_budgets:
+        keeping = Keeping(owner if value.is_final else None)
+        rejection = old_requests.admit_value(queue, session, cost, value, put, old)
     elif set_name and not queue.access.allows(session.login, Right.PUT, store, queue.now_ms):
         return r.NotAuthorized()  # the set and its mark belong to the store
     elif set_name and framework_results.is_dropped(queue, (store, set_name)):
@@ -69,7 +63,7 @@ def store_value(
     id = framework_results.store(
         queue, session.key, tube, key.encode(), put.jobs[0], value.ttl_ms, keeping
     )
-    if queue.level >= BUDGETS_LEVEL:
+    if queue.rules.has_budgets:
         for outdated in released_clients.find_outdated_keys(value):
             framework_results.delete(queue, tube, outdated)
     return r.InsertedMany(id, 1, old is not None)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
-from raftd.jobs.capacity import old_levels
+from raftd.jobs.levels import old_limits
 from raftd.jobs.model.job import Job, SessionKey
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession
@@ -32,7 +32,6 @@ from raftd.limits import (
     MAX_FAILED_ATTEMPTS,
     MAX_TRACEBACK_LENGTH,
 )
-from raftd.schema.levels import BACKOFF_LEVEL, BUDGETS_LEVEL, FAILURES_LEVEL, TURNS_LEVEL
 from raftd.schema.policy import NO_POLICY
 
 
@@ -100,7 +99,7 @@ def end_attempt(
     if cause is Cause.NO_ROOM:
         turns.give_way(queue, job.tube, run_ms)
     is_retry = (is_failure and not is_as_in_beanstalkd) or cause in _POSTPONING_CAUSES
-    if is_retry and queue.level >= TURNS_LEVEL:
+    if is_retry and queue.rules.takes_turns:
         turns.make_retry(queue, job, run_ms)
 
     if not is_failure:
@@ -117,10 +116,10 @@ def end_attempt(
     owner = report.owner
     if not owner and holder is not None:
         owner = holder.owner if holder.is_closed else permissions.identity(queue, holder)
-    if queue.level >= FAILURES_LEVEL and cause not in (Cause.FAILED, Cause.REJECTED):
+    if queue.rules.unifies_failures and cause not in (Cause.FAILED, Cause.REJECTED):
         queue.steps += queue.costs.eviction  # no command has paid for storing this failure
     record_failure(queue, job, worker, report.error, report.traceback)
-    has_error = queue.level >= FAILURES_LEVEL or cause not in _BEANSTALKD_CAUSES
+    has_error = queue.rules.unifies_failures or cause not in _BEANSTALKD_CAUSES
     store_error(queue, job.id, owner, report.error if has_error else "")
     if cause is Cause.REJECTED:
         retries.last_attempt_failed(queue, job, "rejected", failure_event, report.sender)
@@ -145,7 +144,7 @@ def find_reported_cause(queue: Queue, job: Job, lacks_room: bool) -> Cause:
     lacks_room |= job.id in queue.tracking.without_room
     # A job with a single attempt must not run twice.
     can_repeat = (job.tube.policy or NO_POLICY).max_attempts != 1
-    is_postponed = lacks_room and can_repeat and queue.level >= TURNS_LEVEL
+    is_postponed = lacks_room and can_repeat and queue.rules.postpones_steps
     return Cause.NO_ROOM if is_postponed else Cause.FAILED
 
 
@@ -170,7 +169,7 @@ def _is_failure(queue: Queue, job: Job, holder: AnySession | None, cause: Cause)
         return False
     if cause is Cause.FAILED or cause is Cause.REJECTED:
         return True
-    if queue.level < FAILURES_LEVEL:
+    if not queue.rules.unifies_failures:
         return cause is Cause.TIME_LIMIT or not waits.is_prefetched(queue, job)
     if holder is not None and holder.is_undelivered(job):
         return False
@@ -184,9 +183,9 @@ def _choose_delay_ms(queue: Queue, job: Job, report: Report, run_ms: int) -> int
     if report.delay_ms or (report.unless_backoff and not report.default_backoff):
         return report.delay_ms
     count = records.failed_attempts(queue, job)
-    if queue.level >= FAILURES_LEVEL and count > 1:
+    if queue.rules.unifies_failures and count > 1:
         return retries.backoff_ms(retries.to_default_backoff(run_ms), job.id, count)
-    if report.default_backoff and queue.level >= BACKOFF_LEVEL:
+    if report.default_backoff and queue.rules.has_default_backoff:
         return retries.backoff_ms(retries.DEFAULT_BACKOFF, job.id, count)
     return 0
 
@@ -198,15 +197,15 @@ def store_error(queue: Queue, id: int, owner: str, error: str) -> None:
     """
     if error:
         queue.clients.errors[id] = error[:MAX_ERROR_LENGTH]
-    if queue.level >= BUDGETS_LEVEL:
+    if queue.rules.has_budgets:
         queue.count_errors(id, owner)
     elif error:
-        old_levels.limit_errors(queue, id)
+        old_limits.limit_errors(queue, id)
 
 
 def record_failure(queue: Queue, job: Job, worker: str, error: str, traceback: str = "") -> None:
     """Add a failed attempt to the job's history. The caller must then call `store_error`."""
-    if queue.level < BUDGETS_LEVEL and not old_levels.records_failures(queue):
+    if not queue.rules.tracks_jobs or (queue.is_memory_low and not queue.rules.has_budgets):
         return
     details = queue.tracking.find_details(job.id)
     failure = (queue.now_ms, worker, error[:MAX_FAILED_ATTEMPT_LENGTH])

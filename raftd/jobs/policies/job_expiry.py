@@ -8,7 +8,6 @@ from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.policies import overflow_and_dead_letters, records, removal
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
-from raftd.schema.levels import RETRY_EXPIRY_LEVEL
 from raftd.schema.policy import NO_POLICY
 
 
@@ -19,7 +18,7 @@ def is_overdue(queue: Queue, job: Job) -> bool:
     """
     record = queue.policy_record(job)
     is_due = 0 < record.expires_ms <= queue.now_ms and not record.has_expired
-    return is_due and queue.level >= RETRY_EXPIRY_LEVEL
+    return is_due and queue.rules.expires_retries
 
 
 def ttl_expired(queue: Queue, job: Job) -> None:

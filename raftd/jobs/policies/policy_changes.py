@@ -8,7 +8,6 @@ from raftd.jobs.state import Queue
 from raftd.jobs.workflows import groups
 from raftd.limits import MAX_POLICIES
 from raftd.schema import replies as r
-from raftd.schema.levels import ADMISSION_LEVEL
 from raftd.schema.policy import Policy, PolicyChange, forms_cycle
 
 
@@ -37,7 +36,7 @@ def apply_changes(queue: Queue, changes: list[PolicyChange]) -> r.PoliciesSet | 
         if policy is not None:
             tube = current[name] = queue.tube(name)
             tube.version = policies.last_version
-            if queue.level >= ADMISSION_LEVEL:
+            if queue.rules.enforces_limits:
                 tube.base = (tube.jobs, tube.bytes)
         elif name in current:
             tube = current.pop(name)

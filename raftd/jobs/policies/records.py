@@ -6,20 +6,8 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import unique_keys
-from raftd.jobs.policies.retained_results import (
-    MAX_FINISHED_BYTES,
-    MAX_OLD_FINISHED_BYTES,
-    FinishedJob,
-)
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import groups, turns
-from raftd.schema.levels import (
-    BUDGETS_LEVEL,
-    DEPARTURES_LEVEL,
-    KEPT_DATA_LEVEL,
-    LARGE_RESULTS_LEVEL,
-    RETRY_EXPIRY_LEVEL,
-)
 from raftd.schema.policy import NO_POLICY, DeadReason
 
 
@@ -52,7 +40,7 @@ def start_ttl(queue: Queue, job: Job, expires_ms: int = 0) -> None:
         record = queue.edit_policy_record(job)
         record.expires_ms = expires_ms or queue.now_ms + ttl_ms
         queue.timers.add((record.expires_ms, Kind.EXPIRE, job.id))
-        if queue.level >= RETRY_EXPIRY_LEVEL and (own_ms := queue.policies.ttls.get(job.id)):
+        if queue.rules.expires_retries and (own_ms := queue.policies.ttls.get(job.id)):
             own_expires_ms = expires_ms or queue.now_ms + own_ms
             if own_expires_ms != _find_own_expiry_ms(queue, job):
                 queue.policies.own_expiries[job.id] = own_expires_ms
@@ -60,7 +48,7 @@ def start_ttl(queue: Queue, job: Job, expires_ms: int = 0) -> None:
 
 def start_ttl_of_retry(queue: Queue, job: Job) -> None:
     """Start the time to live of a new job with which a framework retries a failed task."""
-    if queue.level < RETRY_EXPIRY_LEVEL:
+    if not queue.rules.expires_retries:
         return
     if not _exempts_retries(job.tube):
         start_ttl(queue, job)
@@ -97,7 +85,7 @@ def _find_own_expiry_ms(queue: Queue, job: Job) -> int:
 def find_ttl_left_ms(queue: Queue, job: Job) -> int | None:
     """Return the time within which a worker must start `job`, or None without a limit."""
     expires_ms = queue.policy_record(job).expires_ms
-    if not expires_ms or queue.level < DEPARTURES_LEVEL or not find_ttl_ms(queue, job):
+    if not expires_ms or not queue.rules.delivers_ttl or not find_ttl_ms(queue, job):
         return None
     return max(0, expires_ms - queue.now_ms)
 
@@ -132,22 +120,6 @@ def job_kicked(queue: Queue, job: Job) -> None:
         if record.origin == job.tube.name:  # otherwise it stays a dead letter
             clear_dead_state(queue, job)
     start_ttl(queue, job)
-
-
-def retain_result(queue: Queue, job: Job, result: bytes, owner: str, parent: int) -> None:
-    """Store a finished job's result for the tube's retention period, and pin it for `parent`."""
-    now_ms, table = queue.now_ms, queue.policies.finished
-    if parent and queue.workflows.parents[parent].lacked:
-        parent = 0
-    failures = failed_attempts(queue, job) - 1  # the last attempt succeeded
-    until_ms = now_ms + (job.tube.policy or NO_POLICY).retain_ms
-    finished = FinishedJob(job.tube.name, failures, now_ms, until_ms, result, owner, parent)
-    if queue.level >= KEPT_DATA_LEVEL:
-        table.add(job.id, finished, owner if queue.level >= BUDGETS_LEVEL else "")
-        return
-    table.add(job.id, finished._replace(owner="", parent=0))
-    is_old = queue.level < LARGE_RESULTS_LEVEL
-    table.trim(finished, MAX_OLD_FINISHED_BYTES if is_old else MAX_FINISHED_BYTES)
 
 
 def job_removed(queue: Queue, job: Job) -> None:

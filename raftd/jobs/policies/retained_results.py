@@ -14,19 +14,6 @@ from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.containers.result_sets import ResultSets
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.limits import MAX_OLD_RESULT_BYTES
-
-#: Below feature level 9: the maximum number and total size in bytes of the results.
-MAX_FINISHED_JOBS = 100_000
-MAX_FINISHED_BYTES = 128 << 20
-#: The total size below feature level 8.
-MAX_OLD_FINISHED_BYTES = 16 << 20
-
-#: Maximum number of results evicted per insertion, to bound the work per entry.
-MAX_EVICTIONS = 16
-#: While the total size is too high, a large result evicts one more result per this number of
-#: bytes above `MAX_OLD_RESULT_BYTES`.
-_BYTES_PER_EVICTION = MAX_OLD_RESULT_BYTES // MAX_EVICTIONS
 
 
 class FinishedJob(NamedTuple):
@@ -43,10 +30,6 @@ class FinishedJob(NamedTuple):
     result: bytes
     owner: str = ""
     parent: int = 0
-
-
-#: The number of fields of `FinishedJob` below feature level 9.
-OLD_FIELDS = 5
 
 
 class FinishedJobs:
@@ -124,26 +107,3 @@ class FinishedJobs:
         else:
             id = pinned.ids.at(0)
             self.add(id, self.jobs[id]._replace(parent=0))
-
-    # -- below feature level 9 ----------------------------------------------------------------
-
-    def trim(self, added: FinishedJob, max_bytes: int) -> None:
-        """Evict old jobs that have expired or exceed the limits, after a job was `added`."""
-        for _ in range(MAX_EVICTIONS):
-            oldest, oldest_job = next(iter(self.jobs.items()))
-            if (
-                len(self.jobs) <= MAX_FINISHED_JOBS
-                and self.bytes <= max_bytes
-                and added.finished_ms < oldest_job.until_ms
-            ):
-                return
-            self.forget(oldest)
-        for _ in range((len(added.result) - MAX_OLD_RESULT_BYTES) // _BYTES_PER_EVICTION):
-            if self.bytes <= max_bytes:
-                return
-            self.evict(1)
-
-    def evict(self, count: int) -> None:
-        """Remove up to `count` of the oldest jobs."""
-        for _ in range(min(count, len(self.jobs))):
-            self.forget(next(iter(self.jobs)))

@@ -13,7 +13,6 @@ from raftd.jobs.policies import job_expiry, overflow_and_dead_letters, records, 
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.workflows import parents_and_replacements
-from raftd.schema.levels import DEPARTURES_LEVEL, RETRY_EXPIRY_LEVEL
 from raftd.schema.policy import THOUSANDTHS, DeadReason, Policy
 
 #: Maximum retry jitter, in thousandths of the delay. It spreads out the retries of jobs that failed
@@ -70,9 +69,9 @@ def job_failed(
     `delay_ms` is the delay that the worker requested; 0 selects the policy's backoff. `event` and
     `session` are passed to the job listener.
     """
-    if queue.level >= RETRY_EXPIRY_LEVEL:
+    if queue.rules.limits_ttl_exemption:
         records.exempt_from_tube_ttl(queue, job)
-    elif queue.level >= DEPARTURES_LEVEL:
+    elif queue.rules.exempts_retries_from_ttl:
         records.cancel_expiry(queue, job)
     policy = job.tube.policy
     if policy is not None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.model.job import Job
 from raftd.jobs.state import Queue
-from raftd.schema.levels import UNIQUE_LEVEL
 from raftd.schema.operations import Unique
 
 
@@ -49,8 +48,7 @@ def copy_key(queue: Queue, source: Job, dead_job: Job) -> None:
 def free_unique_key(queue: Queue, job: Job, *, keep_key: bool = False) -> None:
     """Release the job's unique key, if any, so that other jobs in the tube can use it.
 
-    If `keep_key` is set and the feature level is at least `UNIQUE_LEVEL`, the key stays in the
-    job's record so that `clear_dead_state` can reclaim it.
+    With `keep_key`, the key stays in the job's record so that `clear_dead_state` can reclaim it.
     """
     record = queue.policies.policy_records.get(job.id)
     if record is None or not record.unique:
@@ -58,7 +56,7 @@ def free_unique_key(queue: Queue, job: Job, *, keep_key: bool = False) -> None:
     key = (job.tube.name, record.unique)
     if queue.policies.unique.get(key) is job:
         del queue.policies.unique[key]
-    if not keep_key or queue.level < UNIQUE_LEVEL:
+    if not keep_key or not queue.rules.keeps_keys_of_dead_jobs:
         queue.policies.unique_key_bytes -= text_bytes(record.unique)
         record.unique = ""
         record.unique_until_ms = 0

@@ -17,7 +17,6 @@ from raftd.jobs.policies import failures, tube_expiry
 from raftd.jobs.policies.failures import Cause, Report
 from raftd.jobs.sessions import clients
 from raftd.jobs.state import Queue
-from raftd.jobs.step_budget import COSTS_BEFORE_LEVEL_2
 from raftd.jobs.workflows import turns
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
@@ -214,10 +213,10 @@ def close(queue: Queue, session: ConnectionSession) -> None:
     permissions.log_out(queue, session)
     session.permitted_tubes = None
     queue.closing.append(session)
-    if queue.costs is COSTS_BEFORE_LEVEL_2:
-        reservations.detach(queue, session)
-    else:
+    if queue.rules.limits_all_work:
         queue.closed[session.id] = session
+    else:
+        reservations.detach(queue, session)
 
 
 def close_sessions(queue: Queue) -> None:

@@ -11,12 +11,11 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any
 
-from raftd.jobs.capacity import upgrade_sweep
 from raftd.jobs.capacity.memory_estimate import estimate_shared_bytes
+from raftd.jobs.levels import upgrade_sweep
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.snapshot.write import list_pieces
 from raftd.jobs.state import Queue
-from raftd.schema.levels import COMPARISON_LEVEL
 
 _HASH_BYTES = 16
 #: Number of items between two results of `compute_digest`.
@@ -25,7 +24,7 @@ _ITEMS_PER_RESULT = 50_000
 
 def is_comparable(queue: Queue) -> bool:
     """Return whether the state must be the same on all nodes."""
-    return queue.level >= COMPARISON_LEVEL and upgrade_sweep.has_ended(queue)
+    return upgrade_sweep.has_ended(queue)
 
 
 def summarize(queue: Queue) -> bytes:

@@ -18,7 +18,6 @@ from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import turns
-from raftd.schema.levels import DEPARTURES_LEVEL, WORKFLOW_ENDINGS_LEVEL
 
 #: The position of a job that returns to the group that it held, or is put back.
 _FRONT = -1
@@ -169,7 +168,7 @@ def join(queue: Queue, job: Job, name: str) -> None:
 def rejoin(queue: Queue, job: Job, name: str) -> None:
     """Add a job that is put back, and is not yet queued, to the front of its group."""
     join(queue, job, name)
-    if queue.level >= WORKFLOW_ENDINGS_LEVEL:
+    if queue.rules.restores_to_front:
         member = queue.workflows.members[job.id]
         member.position = _FRONT
         member.group.line.add((_FRONT, job.id))
@@ -183,7 +182,7 @@ def keep_place(queue: Queue, job: Job, name: str, is_ready: bool) -> Iterator[No
     that `is_ready` also keeps the position in the line, or the hold that returns it to the front.
     """
     member = queue.workflows.members.get(job.id)
-    if member is None or member.group.name != name or queue.level < DEPARTURES_LEVEL:
+    if member is None or member.group.name != name or not queue.rules.replacements_keep_place:
         yield
         return
     if not is_ready:

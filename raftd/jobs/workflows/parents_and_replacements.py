@@ -17,7 +17,6 @@ from raftd.jobs.model.job import WAITING_MS, Job
 from raftd.jobs.policies import records, unique_keys
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows.tables import Parent
-from raftd.schema.levels import DEAD_REPLACED_LEVEL, WORKFLOW_ENDINGS_LEVEL
 from raftd.schema.replies import JobOutcome
 
 
@@ -96,9 +95,7 @@ def count_buried(queue: Queue, job: Job, change: int) -> None:
 def is_superseded(queue: Queue, job: Job) -> bool:
     """Return whether a replacement is waiting for `job`, and runs instead of its next attempt."""
     replacement = queue.jobs.get(queue.workflows.replacements.get(job.id, 0))
-    return (
-        queue.level >= WORKFLOW_ENDINGS_LEVEL and replacement is not None and replacement.is_waiting
-    )
+    return queue.rules.supersedes_retries and replacement is not None and replacement.is_waiting
 
 
 def is_outdated(queue: Queue, job: Job, tube: str) -> bool:
@@ -123,7 +120,7 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     workflows = queue.workflows
     queue.sets.parent_changed(job.id)
     replacement = queue.jobs.get(workflows.replacements.get(job.id, 0))
-    can_return = outcome == "dead" and queue.level >= DEAD_REPLACED_LEVEL
+    can_return = outcome == "dead" and queue.rules.remembers_replacements
     if not can_return:
         workflows.replacements.pop(job.id, 0)
     if replacement is not None and replacement.is_waiting:
@@ -134,7 +131,7 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     if parent_id is None:
         return
     workflows.parent_ids.discard(job.id)
-    if outcome == "dead" and queue.level >= WORKFLOW_ENDINGS_LEVEL:
+    if outcome == "dead" and queue.rules.children_outlive_parents:
         workflows.former_parent_ids[job.id] = parent_id
     parent = workflows.parents.get(parent_id)
     if parent is not None:

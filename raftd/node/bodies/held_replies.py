@@ -93,7 +93,7 @@ class HeldReplies:
             del self.waiting[channel]
 
     def _set_aside(self, channel: CommandQueue, held: _HeldReply, job: r.Job | r.Reserved) -> None:
-        if self._node.machine.level < SetAside.since:
+        if not self._node.machine.rules.sets_damaged_jobs_aside:
             self._gateway.abandon(channel)  # this releases the job
             return
         held.has_withheld_jobs = True

@@ -19,7 +19,6 @@ from raftd.jobs.model.job import Job, StoredBody
 from raftd.node.bodies.file_rewrite import FileRewriter
 from raftd.node.bodies.reader import BodyReader
 from raftd.node.state import NodeState
-from raftd.schema.levels import BODY_FILES_LEVEL
 from raftd.storage.bodies import BodyFile
 
 _T = TypeVar("_T")
@@ -58,7 +57,7 @@ class BodyWriter:
     def poll(self) -> None:
         """Start a task if one is due. Called in each loop iteration."""
         machine, files = self._node.machine, self._files
-        if self.is_busy or machine.level < BODY_FILES_LEVEL:
+        if self.is_busy or not machine.rules.has_body_files:
             return
         if files.damaged and files.open_file and files.open_file.number in files.damaged:
             self._start(self._close_file())
@@ -103,7 +102,7 @@ class BodyWriter:
     def _prepare(self, machine: StateMachine) -> _Task[None]:
         """Make all large bodies durable. Those that arrive meanwhile stay in the snapshot."""
         # Nodes below this level could not load a snapshot with body files.
-        if machine.level >= BODY_FILES_LEVEL and (yield from self._write_resident(machine)):
+        if machine.rules.has_body_files and (yield from self._write_resident(machine)):
             for file in self.rewriter.select_files():
                 yield from self.rewriter.load_file(machine, file.number)
                 if not (yield from self._write_resident(machine)):

@@ -19,7 +19,6 @@ from raftd.jobs.step_budget import LINE_STEPS, RESULT_BYTES_PER_STEP
 from raftd.limits import MAX_WAIT_MS, MAX_WAITS
 from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.node.state import NodeState
-from raftd.schema.levels import BUDGETS_LEVEL
 from raftd.schema.replies import TooMany
 from raftd.wire.client import Awaited, Waited
 
@@ -68,7 +67,7 @@ def _find_value(machine: StateMachine, tube: str, key: str, after: int, now_ms: 
         return Waited(
             "removed" if framework_results.was_evicted(machine, tube, key) else "pending", tube
         )
-    if value.id == after and machine.level >= BUDGETS_LEVEL:  # below, a new value can keep the id
+    if value.id == after and machine.rules.has_budgets:  # otherwise, a new value can keep the id
         return Waited("pending", tube)
     return Waited("done", tube, result=value.body if isinstance(value.body, bytes) else None)
 

@@ -106,7 +106,7 @@ class SilenceTimer:
 
     def _report(self) -> None:
         """Report any change. Each check does so, because the feature level can rise at any time."""
-        if self._node.machine.level >= SILENCE_LEVEL and self._channel.report_liveness(
+        if self._node.machine.rules.waits_for_silent_workers and self._channel.report_liveness(
             self._silent_s >= self._silent_after_s, self._patience_ms
         ):
             self._node.wake()

@@ -7,8 +7,8 @@ raise the feature level and record data directory ids. See also `schedules.py` a
 from __future__ import annotations
 
 from raftd.errors import Overloaded
-from raftd.jobs.capacity import old_levels
 from raftd.jobs.capacity.allowances import DISK_MINIMUM_DIVISOR
+from raftd.jobs.levels import old_limits
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MIN_FREE_DISK_BYTES, TICK_MS
 from raftd.node.peers.admission import Admission
@@ -29,10 +29,7 @@ from raftd.schema.commands import (
     encode_payload,
 )
 from raftd.schema.levels import (
-    ADMISSION_LEVEL,
-    BUDGETS_LEVEL,
     FEATURE_LEVEL,
-    MEMORY_LIMIT_LEVEL,
     downgrade,
 )
 
@@ -121,7 +118,7 @@ class LeaderProposals:
         self.check_disk_space(machine)
         self._propose_level(machine)
         if (
-            machine.level >= 2
+            machine.rules.records_directories
             and raft.membership.latest is not self._configuration_with_directories
         ):
             self._propose_directories(machine)
@@ -163,7 +160,7 @@ class LeaderProposals:
 
     def _check_limits(self, machine: StateMachine) -> None:
         """Propose the next change that the limits require, once the last one is applied."""
-        if machine.level < MEMORY_LIMIT_LEVEL or machine.applied_index < self._limit_index:
+        if not machine.rules.shares_low_memory or machine.applied_index < self._limit_index:
             return
         change = self._find_memory_change(machine) or self._find_disk_change(machine)
         if change is not None and try_propose(self._raft, encode_payload(change)):
@@ -171,13 +168,13 @@ class LeaderProposals:
 
     def _find_memory_change(self, machine: StateMachine) -> Payload | None:
         limit, space = self._positions.find_memory_limit(), machine.space
-        if machine.level < ADMISSION_LEVEL:
-            return old_levels.find_memory_entry(machine, limit.size_bytes)
+        if not machine.rules.enforces_limits:
+            return old_limits.find_memory_entry(machine, limit.size_bytes)
         return None if limit == MemoryLimit(space.limit_bytes, space.limit_node) else limit
 
     def _find_disk_change(self, machine: StateMachine) -> DiskLimit | None:
         size_bytes = self._positions.find_disk_limit()
-        if machine.level < BUDGETS_LEVEL or size_bytes in (0, machine.space.disk_limit_bytes):
+        if not machine.rules.has_budgets or size_bytes in (0, machine.space.disk_limit_bytes):
             return None
         return DiskLimit(size_bytes, self._disk_allowance_bytes // DISK_MINIMUM_DIVISOR)
 
@@ -192,7 +189,7 @@ class LeaderProposals:
         self._proposed.discard(current)
         has_space = not self._raft.is_low_on_memory and self._raft.leadership.has_space
         is_low = is_low if has_space is None else not has_space
-        if not is_low or machine.level < ADMISSION_LEVEL:
+        if not is_low or not machine.rules.enforces_limits:
             allowance_bytes = 0
         elif not allowance_bytes:
             allowance_bytes = self._disk_allowance_bytes

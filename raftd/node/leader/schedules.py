@@ -18,7 +18,6 @@ from raftd.node.leader.proposals import can_propose, try_propose
 from raftd.node.wall_clock import SystemClocks
 from raftd.raft.core import Raft
 from raftd.schema.commands import Tick, encode_payload
-from raftd.schema.levels import SCHEDULES_LEVEL
 
 #: Delay in milliseconds after which an occurrence counts as missed. Schedules also ignore a clock
 #: that is set back by less than this, so that a small correction does not repeat an occurrence.
@@ -69,7 +68,7 @@ class ScheduleProposals:
             budget -= 1
             if not self._propose(schedules.by_name[name], _next_tick):
                 break
-        if machine.level >= SCHEDULES_LEVEL:
+        if machine.rules.corrects_schedules:
             self._recalculate(machine, budget)
         if len(self._proposed_indexes) > 2 * MAX_SCHEDULES:
             self._proposed_indexes.clear()

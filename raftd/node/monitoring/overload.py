@@ -16,7 +16,6 @@ from raftd.node.peers.rollback_detection import Positions
 from raftd.node.snapshots.disk_space import TOO_SMALL_REMEDY, is_too_small
 from raftd.node.state import NodeState
 from raftd.raft.membership import format_nodes
-from raftd.schema.levels import ADMISSION_LEVEL, MEMORY_LIMIT_LEVEL
 from raftd.schema.replies import OutOfMemory, Resource
 from raftd.wire.client import NoSpace
 
@@ -92,7 +91,7 @@ class OverloadMonitor:
     def _lack_disk(self) -> Shortage:
         nodes = self._positions.find_low_disks()
         problem = "too few nodes have free disk space"
-        if self._node.machine.level < MEMORY_LIMIT_LEVEL:
+        if not self._node.machine.rules.shares_low_memory:
             problem += " or memory"
         elif nodes:
             problem += f": it is low on node{'s' * (len(nodes) > 1)} {format_nodes(nodes)}"
@@ -103,7 +102,7 @@ class OverloadMonitor:
     def explain_rejection(self, reply: OutOfMemory) -> NoSpace:
         """Describe the cause of a reply, followed by any other current shortage."""
         current = {shortage.resource: shortage for shortage in self.find().shortages}
-        # Below `CAUSES_LEVEL`, only the current restrictions indicate the cause.
+        # Without `Rules.states_causes`, only the current restrictions indicate the cause.
         resource = reply.resource or next(iter(current), "memory")
         cause = current.pop(resource, None) or self._describe_rejection(resource)
         return NoSpace(resource, cause.nodes, "; ".join(map(str, [cause, *current.values()])))
@@ -124,7 +123,7 @@ class OverloadMonitor:
         """Compare this node's memory use with its limit. Call this several times per second."""
         node, machine = self._node, self._node.machine
         used_bytes, limit_bytes = node.memory_bytes, node.config.max_memory_bytes
-        if machine.level >= ADMISSION_LEVEL:
+        if machine.rules.enforces_limits:
             used_bytes -= estimate_uncounted_bytes(machine)
         is_low = is_near_limit(used_bytes, limit_bytes, self._is_at_limit)
         if is_low != self._is_at_limit:
@@ -136,7 +135,7 @@ class OverloadMonitor:
             self._node.note(text, is_low)
         buffer_bytes = node.config.limits.resident_body_bytes + node.max_job_size
         has_unwritten_bodies = machine.bodies.resident_bytes > buffer_bytes
-        is_old = machine.level < MEMORY_LIMIT_LEVEL
+        is_old = not machine.rules.shares_low_memory
         self._rejects_alone = is_low and (is_old or has_unwritten_bodies)
         # The leader reacts to this as to low disk space. Older leaders do not know this node's
         # limit, and no leader knows about the bodies that this node has no room to write.

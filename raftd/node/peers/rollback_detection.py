@@ -116,7 +116,7 @@ class Positions:
             if now_ms >= self._report_at_ms:
                 self._report_at_ms = now_ms + limits.position_report_ms
                 self._report()
-        elif node.machine.level >= POSITIONS_LEVEL and not node.store.identity.reports_position:
+        elif node.machine.rules.reports_positions and not node.store.identity.reports_position:
             # After the first report, peers expect the complete hello from all later processes.
             node.store.update_identity(self._start_reporting, reports_position=True)
         if now_ms >= self._store_at_ms:

@@ -20,12 +20,13 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema import users as g
-from raftd.schema.levels import ACCESS_LEVEL, FEATURE_LEVEL, RESERVATION_OWNER_LEVEL
+from raftd.schema.levels import ACCESS_LEVEL, FEATURE_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Grant, Login, Right
 from tests.jobs.auth.harness import OPERATOR, ROOT, Secured, by_token, only, token_of
 from tests.jobs.harness import Queue, put
 
+RESERVATION_OWNER_LEVEL = 7
 SESSION = b"s" * 16
 
 

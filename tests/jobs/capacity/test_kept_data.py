@@ -141,7 +141,7 @@ def test_values_have_one_owner_until_the_cluster_has_users():
 
 
 def test_the_number_of_keys_depends_on_the_limit(monkeypatch):
-    monkeypatch.setattr("raftd.jobs.containers.idempotency_keys.MAX_OLD_KEYS", 10)
+    monkeypatch.setattr("raftd.jobs.levels.old_limits.MAX_KEYS", 10)
     queue = Tenants()
     first, *_ = (queue.finish(b"", key=f"key {number}") for number in range(50))
     assert queue.put(key="key 0") == r.InsertedMany(first, 1, True)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.capacity import framework_results, kept_data_removal, upgrade_sweep
+from raftd.jobs.capacity import framework_results, kept_data_removal
+from raftd.jobs.levels import upgrade_sweep
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c

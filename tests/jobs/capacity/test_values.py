@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raftd.jobs.capacity import upgrade_sweep
+from raftd.jobs.levels import upgrade_sweep
 from raftd.jobs.model.job import Value
 from raftd.schema import commands as c
 from raftd.schema import operations as o

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.capacity import upgrade_sweep
+from raftd.jobs.levels import upgrade_sweep
 from raftd.jobs.policies import unique_keys
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import KEY_EXPIRY_LEVEL
 from tests.jobs.harness import JOB, Queue, put
 
+KEY_EXPIRY_LEVEL = 10
 KEYS = 20
 
 

@@ -8,11 +8,12 @@ import msgspec
 import pytest
 
 from raftd.jobs.handlers import replay
+from raftd.jobs.levels.old_limits import MAX_EVICTIONS, trim_results
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.policies import overflow_and_dead_letters
-from raftd.jobs.policies.retained_results import MAX_EVICTIONS, FinishedJob
+from raftd.jobs.policies.retained_results import FinishedJob
 from raftd.jobs.policies.retries import backoff_ms
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
@@ -555,11 +556,11 @@ def test_results_of_finished_jobs_are_retained():
 def remember(jobs, id, job, max_bytes):
     """Store a result as below feature level 9."""
     jobs.add(id, job)
-    jobs.trim(job, max_bytes)
+    trim_results(jobs, job, max_bytes)
 
 
 def test_the_number_and_size_of_results_are_limited_below_level_9(monkeypatch):
-    monkeypatch.setattr("raftd.jobs.policies.retained_results.MAX_FINISHED_JOBS", 100)
+    monkeypatch.setattr("raftd.jobs.levels.old_limits.MAX_RESULTS", 100)
     jobs = StateMachine().policies.finished
     for id in range(1_000):
         remember(

@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from raftd.schema import commands as c
 from raftd.schema import operations as o
-from raftd.schema.levels import ADMISSION_LEVEL, DEPARTURES_LEVEL, FEATURE_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, FEATURE_LEVEL
 from raftd.schema.policy import Policy
 from tests.jobs.tracking.harness import TTR_MS, Tracked
 
+DEPARTURES_LEVEL = 10
 TTL_MS = 1_000
 POLICY = Policy(2, backoff_ms=(5 * TTL_MS,), dead_letter="dead", ttl_ms=TTL_MS)
 FAILURES = {

@@ -13,12 +13,13 @@ from raftd.jobs.capacity import framework_results
 from raftd.jobs.tracking.departures import Departure
 from raftd.schema import commands as c
 from raftd.schema import operations as o
-from raftd.schema.levels import ADMISSION_LEVEL, DEPARTURES_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL
 from raftd.schema.policy import Policy
 from raftd.schema.tube_purposes import VALUE_DELAY_S
 from tests.jobs.harness import Queue, put
 from tests.jobs.workflows.harness import Flows, new_job
 
+DEPARTURES_LEVEL = 10
 HELD = [(1, 0)]
 RESULTS = "results;shop"
 REPLACING = o.Unique("key", replaces=True)

@@ -10,10 +10,11 @@ from raftd.lab.sim.cluster import SimCluster
 from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.schema import commands as c
 from raftd.schema import operations
-from raftd.schema.levels import FEATURE_LEVEL, SCHEDULES_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from tests.node.harness import Client, follower, started
 
+SCHEDULES_LEVEL = 7
 JOB = operations.NewJob(1, 0, 60_000, b"tick")
 HOUR_MS = 3_600_000
 

@@ -10,7 +10,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.lab.sim.checks.records import require
 from raftd.limits import MAX_GROUP_LENGTH
 from raftd.schema import commands as c
-from raftd.schema.levels import ADMISSION_LEVEL, BORROWING_LEVEL, BUDGETS_LEVEL
+from raftd.schema.levels import ADMISSION_LEVEL, BUDGETS_LEVEL
 
 #: The position of each pool, and the divisor of the limit that gives its largest share.
 _KEYS, _ERRORS, _RESULTS = (0, 4), (2, 4), (3, 2)
@@ -56,7 +56,7 @@ def _check_budgets(machine: StateMachine) -> None:
     max_bytes = space.memory_base_bytes + 5 * limit_bytes // 16
     shared_bytes = key_bytes + result_bytes
     is_borrowed = (
-        machine.level >= BORROWING_LEVEL
+        machine.rules.borrows_memory
         and max(key_bytes, result_bytes) <= limit_bytes // 2
         and (
             usage.job_bytes + sum(sizes_bytes) <= limit_bytes

@@ -46,7 +46,6 @@ from raftd.schema.commands import (
     SessionRequest,
     decode_payload,
 )
-from raftd.schema.levels import DEPARTURES_LEVEL
 from raftd.storage.bodies import BodyFile
 from raftd.storage.snapshots import SnapshotReader
 
@@ -325,7 +324,7 @@ def _check_departures(model: Model, machine: StateMachine, node: int) -> None:
     """Check that each job is in the queue, or has been counted and has an outcome (I61)."""
     counts, present = Counter(machine.tracking.departures), len(machine.jobs)
     require(
-        machine.level < DEPARTURES_LEVEL or model.added == present + counts.total(),
+        not machine.rules.counts_departures or model.added == present + counts.total(),
         "I61",
         f"of {model.added} jobs, node {node} has {present} and counts {counts.total()} departures",
     )

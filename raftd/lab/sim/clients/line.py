@@ -27,7 +27,7 @@ from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import OPERATIONS_LEVEL, WORKFLOW_ENDINGS_LEVEL
+from raftd.schema.levels import OPERATIONS_LEVEL
 
 _DELAYS_MS = (1, 200, 1_000, 3_000)
 _TTRS_MS = (1, 1_500, 4_000, 60_000)
@@ -286,7 +286,7 @@ class SimClient:
                 if has_level and variant % 2:
                     assert self._connection is not None
                     has_parent = (
-                        self._connection.process.node.machine.level >= WORKFLOW_ENDINGS_LEVEL
+                        self._connection.process.node.machine.rules.children_outlive_parents
                     )
                     put = replace(put, group="a", parent=max(0, put.id - 1) if has_parent else 0)
                 return (

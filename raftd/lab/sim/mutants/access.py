@@ -9,10 +9,10 @@ from raftd.jobs.auth import permissions, quotas
 from raftd.jobs.auth import users as access
 from raftd.jobs.auth.grants import Tubes
 from raftd.jobs.auth.users import Access, User
-from raftd.jobs.handlers import job_operations, schedules, tube_operations
+from raftd.jobs.handlers import job_operations, schedules
 from raftd.jobs.state import Queue
 from raftd.lab.sim.mutants.focus import Focus
-from raftd.lab.sim.mutants.registry import mutant
+from raftd.lab.sim.mutants.registry import disable_rule, mutant
 from raftd.schema import users
 from raftd.schema.replies import AccessRefused
 
@@ -98,14 +98,11 @@ def _declared_tubes_not_limited(original: Any) -> Any:
     return lambda *args: True
 
 
-@mutant(
+disable_rule(
     "paused tubes not counted",
-    tube_operations,
-    "PAUSE_QUOTA_LEVEL",
-    focus=Focus({"change users": 30, "session put": 40, "session pause": 60}, {"users": "tls"}),
+    "charges_paused_tubes",
+    Focus({"change users": 30, "session put": 40, "session pause": 60}, {"users": "tls"}),
 )
-def _paused_tubes_not_counted(original: Any) -> Any:
-    return 1 << 30
 
 
 @mutant("put charged twice", quotas, "has_quota", seed=1)

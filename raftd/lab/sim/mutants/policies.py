@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.handlers import operation_table, replay, schedules
+from raftd.jobs.handlers import operation_table, schedules
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import (
@@ -22,9 +22,9 @@ from raftd.jobs.policies import (
 from raftd.jobs.policies.retained_results import FinishedJobs
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
-from raftd.lab.sim.mutants.registry import mutant
+from raftd.lab.sim.mutants.registry import disable_rule, mutant
 from raftd.schema import commands as c
-from raftd.schema.levels import FEATURE_LEVEL, LARGE_RESULTS_LEVEL
+from raftd.schema.levels import LARGE_RESULTS_LEVEL
 from raftd.schema.operations import Replay
 
 
@@ -126,9 +126,7 @@ def _time_to_live_restarted_by_a_release(original: Any) -> Any:
 _RETRIES = Focus(dict.fromkeys(SESSION_WORK, 200), policy="ttl_ms")
 
 
-@mutant("failure ends every time to live", retries, "RETRY_EXPIRY_LEVEL", focus=_RETRIES)
-def _failure_ends_every_time_to_live(original: Any) -> Any:
-    return FEATURE_LEVEL + 1
+disable_rule("failure ends every time to live", "limits_ttl_exemption", _RETRIES)
 
 
 @mutant(
@@ -266,14 +264,11 @@ def _id_limit_of_a_replay_ignored(original: Any) -> Any:
     return replace_transition(original, step, Replay)
 
 
-@mutant(
+disable_rule(
     "replay evicts jobs",
-    replay,
-    "DEPARTURES_LEVEL",
-    focus=Focus({"session put": 80, "session replay": 80}, policy="max_bytes"),
+    "replays_without_evicting",
+    Focus({"session put": 80, "session replay": 80}, policy="max_bytes"),
 )
-def _replay_evicts_jobs(original: Any) -> Any:
-    return FEATURE_LEVEL + 1
 
 
 @mutant("moved dead letter still counted as dead", records, "clear_dead_state")

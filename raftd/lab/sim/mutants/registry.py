@@ -6,6 +6,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
+from raftd.jobs import state
+from raftd.jobs.levels.rules import Rules
 from raftd.lab.sim.mutants.focus import Focus
 
 #: Returns the replacement for an attribute, given its original value.
@@ -63,6 +67,14 @@ def mutant(
         return make
 
     return register
+
+
+def disable_rule(name: str, rule: str, focus: Focus) -> None:
+    """Register a mutant that lacks a field of `Rules` at every feature level."""
+
+    @mutant(name, state, "select_rules", focus=focus)
+    def select_rules(original: Callable[[int], Rules]) -> Callable[[int], Rules]:
+        return lambda level: replace(original(level), **{rule: False})
 
 
 @contextmanager

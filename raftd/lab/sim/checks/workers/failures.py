@@ -7,7 +7,6 @@ from raftd.jobs.model.job import Job, JobState, SessionKey
 from raftd.jobs.model.job_events import JobEventKind, RunSessions
 from raftd.jobs.model.session import NO_NODE
 from raftd.lab.sim.checks.records import require
-from raftd.schema.levels import FAILURES_LEVEL
 
 #: The numbers of failures that each end of an attempt can add.
 _ADDED_FAILURES = {
@@ -35,7 +34,7 @@ def watch_failures(machine: StateMachine) -> None:
             added = machine.attempts(job) - earlier_failures.pop(job.id)
             text = f"{added} failures were counted for the event {kind.name} of job {job.id}"
             require(added in _ADDED_FAILURES[kind], "I62", text)
-            if added and machine.level >= FAILURES_LEVEL:
+            if added and machine.rules.unifies_failures:
                 has_error = session is not None or job.id in machine.clients.errors
                 require(has_error or machine.is_memory_low, "I62", f"job {job.id} has no error")
                 if job.state is JobState.READY and _must_wait(

@@ -1,0 +1,141 @@
+"""The limits on memory below feature level 9, and their remnants at level 9.
+
+The state machine does not know the memory limit. The leader measures the state, and appends entries
+that report low memory and evict data. The tables of keys and results have fixed sizes.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from raftd.jobs.auth import quotas
+from raftd.jobs.auth.users import User
+from raftd.jobs.capacity import allowances, memory_and_disk_limits, memory_estimate, sizes
+from raftd.jobs.capacity.request_costs import Cost, Rejection
+from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
+from raftd.jobs.policies import overflow_and_dead_letters
+from raftd.jobs.policies.retained_results import FinishedJob, FinishedJobs
+from raftd.jobs.state import Queue
+from raftd.limits import MAX_OLD_RESULT_BYTES
+from raftd.schema import replies as r
+from raftd.schema.commands import Evict, LowMemory
+
+#: The allowance for started work at level 9, in sixteenths of the memory limit.
+WORK_SHARE = 4
+#: The maximum numbers of idempotency keys and of results.
+MAX_KEYS = MAX_RESULTS = 100_000
+#: The maximum total size of the results, without and with `Rules.has_large_results`.
+_MAX_SMALL_RESULTS_BYTES, _MAX_RESULTS_BYTES = 16 << 20, 128 << 20
+#: Maximum number of keys or results that one insertion evicts, to bound the work per entry.
+MAX_EVICTIONS = 16
+#: While the total size is too high, a large result evicts one more result per this number of
+#: bytes above `MAX_OLD_RESULT_BYTES`.
+_BYTES_PER_EVICTION = MAX_OLD_RESULT_BYTES // MAX_EVICTIONS
+#: While memory is low, idempotency keys and results are each reduced to this fraction of the limit.
+#: Otherwise an empty queue could reject puts forever.
+_RETAINED = 1 / 4
+#: Maximum number of keys, and of results, that one `Evict` removes.
+_MAX_EVICTIONS_PER_ENTRY = 2_000
+
+
+def admit(
+    queue: Queue, payer: User | None, cost: Cost, is_started: bool, run: list[int] | None
+) -> Rejection | None:
+    """Admit a request, with the arguments of `admission.admit`. A quota counts only the bodies."""
+    if not is_started and (queue.is_disk_space_low or queue.is_memory_low):
+        return r.OutOfMemory()
+    if run is not None:
+        if not overflow_and_dead_letters.has_room_in_all(queue, cost.growth):
+            return r.TubeFull()
+        has_quota = payer is None or quotas.try_charge_each(payer, run, queue.now_ms)
+        return None if has_quota else r.OverQuota()
+    if payer is not None and not quotas.has_quota(payer, cost.jobs, cost.body_bytes, queue.now_ms):
+        return r.OverQuota()
+    fits = overflow_and_dead_letters.make_room_in_all(queue, cost.growth) or (
+        is_started
+        and cost.may_overfill
+        and allowances.fit_in_tubes(queue.policies.tubes, cost.growth)
+    )
+    if payer is not None and (fits or not queue.rules.charges_only_new_jobs):
+        quotas.charge(payer, cost.jobs, cost.body_bytes, queue.now_ms)
+    return None if fits else r.TubeFull()
+
+
+def find_max_stored_bytes(space: allowances.Space) -> int:
+    """Return the equivalent of `Space.max_stored_bytes` at level 9."""
+    return space.memory_base_bytes + allowances.share_of(space.limit_bytes, WORK_SHARE)
+
+
+def limit_errors(queue: Queue, id: int) -> None:
+    """Remove the error that a job has just received, if low memory leaves no room for it."""
+    errors = queue.clients.errors
+    if queue.is_memory_low and errors.size_bytes > queue.low_memory.max_error_bytes:
+        del errors[id]
+
+
+# -- the tables of keys and results -------------------------------------------------------------
+
+
+def trim_keys(keys: IdempotencyKeys, now_ms: int) -> None:
+    """Evict the oldest keys that have expired or exceed `MAX_KEYS`."""
+    for _ in range(MAX_EVICTIONS):
+        if len(keys.used) > MAX_KEYS:
+            keys.forget(next(iter(keys.used)))
+        elif not keys.remove_expired(now_ms):
+            return
+
+
+def add_result(queue: Queue, id: int, job: FinishedJob) -> None:
+    """Store a result, which has neither an owner nor a parent."""
+    max_bytes = _MAX_RESULTS_BYTES if queue.rules.has_large_results else _MAX_SMALL_RESULTS_BYTES
+    queue.policies.finished.add(id, job._replace(owner="", parent=0))
+    trim_results(queue.policies.finished, job, max_bytes)
+
+
+def trim_results(table: FinishedJobs, added: FinishedJob, max_bytes: int) -> None:
+    """Evict the oldest results that have expired or exceed the limits, after one was `added`."""
+    for _ in range(MAX_EVICTIONS):
+        id, oldest = next(iter(table.jobs.items()))
+        fits = len(table.jobs) <= MAX_RESULTS and table.bytes <= max_bytes
+        if fits and added.finished_ms < oldest.until_ms:
+            return
+        table.forget(id)
+    for _ in range((len(added.result) - MAX_OLD_RESULT_BYTES) // _BYTES_PER_EVICTION):
+        if table.bytes > max_bytes:
+            table.forget(next(iter(table.jobs)))
+
+
+# -- the leader's entries -----------------------------------------------------------------------
+
+
+def find_memory_entry(queue: Queue, limit_bytes: int) -> LowMemory | Evict | None:
+    """Return the entry that the state requires under the memory limit, or None."""
+    used_bytes = memory_estimate.estimate_shared_bytes(queue)
+    if not allowances.is_near_limit(used_bytes, limit_bytes, queue.is_memory_low):
+        return LowMemory(False) if queue.is_memory_low else None
+    if not queue.is_memory_low:
+        return memory_and_disk_limits.restrict_growth(queue, limit_bytes)
+    max_bytes, finished = int(limit_bytes * _RETAINED), queue.policies.finished
+    keys = _count_excess(len(queue.keys.used), queue.keys.bytes, max_bytes)
+    result_bytes = len(finished.jobs) * sizes.RESULT + finished.bytes
+    results = _count_excess(len(finished.jobs), result_bytes, max_bytes)
+    return Evict(keys, results) if keys or results else None
+
+
+def apply_memory_entry(queue: Queue, entry: LowMemory | Evict) -> None:
+    if queue.rules.enforces_limits:
+        return
+    if isinstance(entry, LowMemory):
+        queue.low_memory = entry
+        return
+    for key in list(islice(queue.keys.used, max(0, entry.keys))):
+        queue.keys.forget(key)
+    for id in list(islice(queue.policies.finished.jobs, max(0, entry.results))):
+        queue.policies.finished.forget(id)
+
+
+def _count_excess(count: int, size_bytes: int, max_bytes: int) -> int:
+    """Return how many of `count` items to evict so that their size approaches `max_bytes`."""
+    if size_bytes <= max_bytes:
+        return 0
+    return min(count - count * max_bytes // size_bytes, _MAX_EVICTIONS_PER_ENTRY)
