@@ -26,7 +26,7 @@ from raftd.jobs.auth.permissions import (
     require_user,
 )
 from raftd.jobs.handlers import job_operations as jobs
-from raftd.jobs.handlers import put_runs, puts, replay, schedules, successors, values
+from raftd.jobs.handlers import put_runs, puts, replay, schedules, successors, time_to_run, values
 from raftd.jobs.handlers import tube_operations as tubes
 from raftd.jobs.levels import old_requests
 from raftd.jobs.model.session import AnySession, ClientSession, ConnectionSession
@@ -85,7 +85,7 @@ def _for_each_job(change: Callable[..., r.Reply]) -> Transition:
                 missed.append(held[0])
                 is_refused = is_refused or isinstance(reply, r.NotAuthorized)
                 if not isinstance(job, int):
-                    jobs.expire_if_revoked(queue, session, *job)
+                    time_to_run.expire_if_revoked(queue, session, *job)
         if is_refused and len(missed) == len(operation.jobs) and type(operation) is not o.Touch:
             return r.NotAuthorized()
         return r.UnchangedJobs(missed)
@@ -154,7 +154,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
         require_user,
     ),
     c.Bury: (lambda q, s, x: jobs.bury(q, s, x.id, x.token, x.pri), require_user),
-    c.Touch: (lambda q, s, x: jobs.touch(q, s, x.id, x.token), require_user),
+    c.Touch: (lambda q, s, x: time_to_run.touch(q, s, x.id, x.token), require_user),
     c.KickJob: (lambda q, s, x: jobs.kick_job(q, s, x.id), require_user),
     c.PauseTube: (tubes.pause, require(Right.MANAGE)),
     c.Use: (connections.use, require_use),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.handlers import cancel_and_progress, idle_periods
+from raftd.jobs.handlers import idle_periods
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import AnySession
 from raftd.jobs.policies import removal
@@ -72,4 +72,4 @@ def _cancel_next_child(queue: Queue, id: int) -> None:
         parents_and_replacements.drop_parent(queue, id)
     if child in queue.workflows.parent_ids:
         queue.steps += queue.costs.eviction
-        cancel_and_progress.cancel_job(queue, queue.jobs[child])
+        removal.cancel(queue, queue.jobs[child])

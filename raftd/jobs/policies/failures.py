@@ -148,22 +148,6 @@ def find_reported_cause(queue: Queue, job: Job, lacks_room: bool) -> Cause:
     return Cause.NO_ROOM if is_postponed else Cause.FAILED
 
 
-def ttr_expired(queue: Queue, job: Job) -> None:
-    """End the attempt of a job that was not touched in time."""
-    queue.edit_activity(job).timeouts += 1
-    queue.job_timeouts += 1
-    end_attempt(queue, job, queue.holder(job), Cause.TIME_TO_RUN, Report("the time to run expired"))
-
-
-def time_limit_expired(queue: Queue, job: Job) -> None:
-    """End the attempt of a job that has run for too long, and notify its worker."""
-    attempt = queue.tracking.attempts[job.id]
-    seconds = f"{(attempt.limit_ms - attempt.started_ms) / 1000:.3f}".rstrip("0").rstrip(".")
-    report = Report(f"the time limit of {seconds} s was exceeded")
-    attempts.notify_worker(queue, job, "time_limit")
-    end_attempt(queue, job, queue.holder(job), Cause.TIME_LIMIT, report)
-
-
 def _is_failure(queue: Queue, job: Job, holder: AnySession | None, cause: Cause) -> bool:
     if cause is Cause.RELEASED or cause is Cause.STOPPED or cause in _POSTPONING_CAUSES:
         return False

@@ -6,6 +6,7 @@ from raftd.jobs import placement, reservations
 from raftd.jobs.model.job import Job, JobState, SessionKey
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking import attempts
 from raftd.jobs.tracking.departures import Departure
 
 
@@ -39,3 +40,18 @@ def report_event(queue: Queue, job: Job, event: JobEventKind, session: SessionKe
     """Report an event for a dequeued job. The listener must not see it as reserved."""
     job.state = JobState.READY
     queue.on_job_event(event, job, session)
+
+
+def cancel(queue: Queue, job: Job) -> None:
+    """Remove a job. If it is reserved, mark it instead, and notify its worker.
+
+    A marked job is removed when its reservation ends, and counts as done only if it is deleted.
+    """
+    if job.state is not JobState.RESERVED:
+        reservations.dequeue(queue, job)
+        discard(queue, job, Departure.CANCELLED)
+        reservations.queued_job_removed(queue, job.tube)
+        queue.drop_if_unused(job.tube)
+    elif job.id not in queue.tracking.cancelled:
+        queue.tracking.cancelled.add(job.id)
+        attempts.notify_worker(queue, job, "cancelled")

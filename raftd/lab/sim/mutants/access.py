@@ -9,7 +9,7 @@ from raftd.jobs.auth import permissions, quotas
 from raftd.jobs.auth import users as access
 from raftd.jobs.auth.grants import Tubes
 from raftd.jobs.auth.users import Access, User
-from raftd.jobs.handlers import job_operations, schedules
+from raftd.jobs.handlers import schedules, time_to_run
 from raftd.jobs.state import Queue
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.registry import disable_rule, mutant
@@ -62,7 +62,7 @@ def _expired_token_accepted(original: Any) -> Any:
 
 
 @mutant(
-    "refused worker keeps its job", job_operations, "expire_if_revoked", detected_by_simulator=False
+    "refused worker keeps its job", time_to_run, "expire_if_revoked", detected_by_simulator=False
 )
 def _refused_worker_keeps_its_job(original: Any) -> Any:
     return lambda *args: None

@@ -11,7 +11,7 @@ from raftd.client.core.pending_requests import Requests
 from raftd.client.core.reservations import Subscription
 from raftd.client.core.subscriptions import Subscriptions
 from raftd.jobs import reservations
-from raftd.jobs.handlers import job_operations, request_deduplication
+from raftd.jobs.handlers import request_deduplication, time_to_run
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.session import ClientSession, ConnectionSession, Wait
 from raftd.jobs.sessions import clients, subscriptions, workers
@@ -211,7 +211,7 @@ def _session_expires_during_an_outage(original: Any) -> Any:
     return lambda machine, session, is_interrupted: original(machine, session, False)
 
 
-@mutant("time to run expires during an outage", job_operations, "ttr_ended", focus=_OUTAGES)
+@mutant("time to run expires during an outage", time_to_run, "ttr_expired", focus=_OUTAGES)
 def _time_to_run_expires_during_an_outage(original: Any) -> Any:
     return lambda machine, job, is_interrupted: original(machine, job, False)
 
