@@ -141,7 +141,7 @@ class Queue:
         #: they count ("" for a declared tube, which already counts).
         self.kept_by_pause: dict[str, str] = {}
         self.space = Space()
-        #: Derived from the state after each entry (`capacity/kept_data_eviction.py`).
+        #: Derived from the state after each entry (`capacity/upkeep.py`).
         self.usage = Usage()
         self.upkeep_due_ms: int | None = None
         self.kept = Kept()

@@ -10,9 +10,9 @@ the same decisions:
    Each kind has a budget. Beyond it, the cluster evicts from the user who holds most of that kind.
 
 Read `sizes.py`, `allowances.py` and `memory_estimate.py`, then `request_costs.py` and
-`admission.py`. `kept_data.py` records the owner and age of kept data, `budgets.py` limits it, and
-`kept_data_eviction.py` ends each entry, with the steps in `kept_data_removal.py`.
-`abandoned_sets.py` finds the sets that must not stop producers. `framework_results.py` stores the
-results of the frameworks, and `memory_and_disk_limits.py` tracks low memory and disk space.
-`largest_holders.py` serves `raftd status`.
+`admission.py`. `upkeep.py` ends each entry. For kept data, `kept_data.py` records the owners and
+ages, `budgets.py` computes the limits, and `eviction.py` enforces them. `abandoned_sets.py` finds
+the sets that must not stop producers. `framework_results.py` stores the results of the frameworks,
+and `memory_and_disk_limits.py` tracks low memory and disk space. `largest_holders.py` serves
+`raftd status`.
 """

@@ -124,9 +124,14 @@ def delete(queue: Queue, tube: str, key: str) -> None:
         removal.discard_queued(queue, value, Departure.DELETED)
 
 
-def expire(queue: Queue, value: Job) -> None:
+def expire_next(queue: Queue) -> bool:
+    """Remove the value that has expired first. Return False if no value has expired."""
+    first = queue.values.expiring.min()
+    if first is None or queue.now_ms < first[0]:
+        return False
     queue.policies.expired += 1
-    removal.discard_queued(queue, value, Departure.VALUE_EXPIRED)
+    removal.discard_queued(queue, queue.jobs[first[1]], Departure.VALUE_EXPIRED)
+    return True
 
 
 def evict(queue: Queue, value: Value) -> None:

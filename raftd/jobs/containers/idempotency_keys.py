@@ -2,7 +2,7 @@
 
 Keys are replicated, so any node recognizes a retried request, even after an election or a restart.
 A key expires after an hour of log time, unless it is evicted earlier
-(`capacity/kept_data_eviction.py`).
+(`capacity/eviction.py`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The end of an entry at feature level 9, where keys and unpinned results share one budget.
 
 Pinned results count as part of the queue, and errors are not kept data. For today's rules, see
-`raftd/jobs/capacity/kept_data_eviction.py`.
+`raftd/jobs/capacity/upkeep.py`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from math import inf
 
-from raftd.jobs.capacity import kept_data_removal, memory_and_disk_limits, memory_estimate
+from raftd.jobs.capacity import eviction, framework_results, memory_and_disk_limits, memory_estimate
 from raftd.jobs.capacity.kept_data import Holding, Pool
 from raftd.jobs.levels import upgrade_sweep
 from raftd.jobs.levels.old_limits import WORK_SHARE
@@ -21,7 +21,7 @@ _MAX_KEPT_DIVISOR, _MIN_KEPT_DIVISOR = 2, 8
 
 def end_entry(queue: Queue, kept_before_bytes: int) -> None:
     """End an entry, at whose start the keys and unpinned results used `kept_before_bytes`."""
-    removals = kept_data_removal.MAX_REMOVALS
+    removals = eviction.MAX_REMOVALS
     while removals and _remove_next_outdated(queue):
         removals -= 1
     memory_estimate.measure(queue)
@@ -44,7 +44,7 @@ def find_next_due_ms(queue: Queue) -> int | None:
 
 
 def _remove_next_outdated(queue: Queue) -> bool:
-    if kept_data_removal.expire_next_value(queue):
+    if framework_results.expire_next(queue):
         return True
     now_ms, finished = queue.now_ms, queue.policies.finished
     if queue.values.unconverted:
@@ -77,13 +77,13 @@ def _evict(queue: Queue, removals: int, before_bytes: int) -> None:
     names = pools[0].holdings.keys() | pools[1].holdings.keys()
     owners = [(-_weigh(queue, *find_holdings(owner)), owner) for owner in names]
     heapify(owners)
-    renewals = kept_data_removal.MAX_RENEWALS
+    renewals = eviction.MAX_RENEWALS
     while _weigh(queue, *pools) > share_bytes and (
         removals > 0 or pools[0].size_bytes + pools[1].size_bytes > before_bytes
     ):
         _, owner = heappop(owners)
         items = {kind: ids for each in find_holdings(owner) for kind, ids in each.items.items()}
-        if kept_data_removal.evict_oldest(queue, items, can_renew=renewals > 0):
+        if eviction.evict_oldest(queue, items, can_renew=renewals > 0):
             removals -= 1
         else:
             renewals -= 1

@@ -1,7 +1,7 @@
 """Results of finished jobs in tubes whose policy retains them (docs/reference/job-behavior.md).
 
 A result expires at the time that the policy sets, unless it is evicted earlier
-(`capacity/kept_data_eviction.py`). The results of a parent's children are a set
+(`capacity/eviction.py`). The results of a parent's children are a set
 (`containers/result_sets.py`) until the parent is removed.
 """
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.capacity.kept_data_removal import MAX_REMOVALS
+from raftd.jobs.capacity.eviction import MAX_REMOVALS
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r

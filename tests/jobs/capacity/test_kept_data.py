@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from raftd.jobs.capacity import framework_results, kept_data_removal
+from raftd.jobs.capacity import eviction, framework_results
 from raftd.jobs.capacity.memory_estimate import estimate_bytes
 from raftd.jobs.policies.unique_keys import read_unique_job
 from raftd.jobs.snapshot.read import load
@@ -162,7 +162,7 @@ def test_an_entry_removes_a_bounded_number_of_items():
     queue = Tenants(1 << 30)
     queue.do(*(c.Perform(ANN, value(f"task {number}")) for number in range(1_500)))
     queue.entry(c.MemoryLimit(LIMIT, 1))
-    assert len(queue.machine.jobs) == 1_500 - kept_data_removal.MAX_REMOVALS
+    assert len(queue.machine.jobs) == 1_500 - eviction.MAX_REMOVALS
     queue.restart()
     while queue.machine.next_due_ms() == queue.now:
         queue.later(0)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.capacity import kept_data_removal, sizes
+from raftd.jobs.capacity import eviction, sizes
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -73,7 +73,7 @@ def test_memory_entry_of_level_8_is_ignored(queue):
 
 
 def test_pinned_value_needs_memory_unless_it_replaces_a_pinned_value(queue, monkeypatch):
-    monkeypatch.setattr(kept_data_removal, "MAX_REMOVALS", 0)
+    monkeypatch.setattr(eviction, "MAX_REMOVALS", 0)
 
     def store(key):
         return type(only(queue.do(c.Perform(1, value(key, is_pinned=True)))))
@@ -96,7 +96,7 @@ def test_result_for_a_parent_needs_memory_from_level_9(level):
 
 @pytest.mark.parametrize(("entry", "later_ms"), [(None, HOUR_MS), (c.MemoryLimit(1, 1), 0)])
 def test_entry_removes_a_limited_number_of_values(entry, later_ms, monkeypatch):
-    monkeypatch.setattr(kept_data_removal, "MAX_REMOVALS", 2)
+    monkeypatch.setattr(eviction, "MAX_REMOVALS", 2)
     queue = Queue(9)
     queue.do(*(c.Perform(1, value(f"task {number}")) for number in range(5)))
     queue.entry(entry, later_ms)
@@ -105,7 +105,7 @@ def test_entry_removes_a_limited_number_of_values(entry, later_ms, monkeypatch):
 
 
 def test_entry_evicts_as_much_as_it_adds(monkeypatch):
-    monkeypatch.setattr(kept_data_removal, "MAX_REMOVALS", 0)
+    monkeypatch.setattr(eviction, "MAX_REMOVALS", 0)
     queue = Queue(9)
     queue.do(*(c.Perform(1, value(f"task {number}")) for number in range(5)))
     queue.entry(c.MemoryLimit(1, 1))
@@ -118,7 +118,7 @@ def test_results_of_a_deleted_parent_are_released_by_later_entries(monkeypatch):
     child = reserve_child(queue)
     queue.do(c.Perform(1, o.Delete([child], b"result")))
     with monkeypatch.context() as patch:
-        patch.setattr(kept_data_removal, "MAX_REMOVALS", 0)
+        patch.setattr(eviction, "MAX_REMOVALS", 0)
         queue.do(c.Delete(1, 1))
     assert queue.machine.policies.finished.releasing
     assert queue.machine.next_due_ms() <= queue.now

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.capacity import framework_results, kept_data_removal
+from raftd.jobs.capacity import eviction, framework_results
 from raftd.jobs.levels import upgrade_sweep
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
@@ -123,7 +123,7 @@ def test_large_chord_does_not_displace_all_idle_chords():
 
 
 def test_dropped_chord_is_gone_at_once_and_takes_no_further_members():
-    queue, count = Tenants(1 << 30), 2 * kept_data_removal.MAX_REMOVALS
+    queue, count = Tenants(1 << 30), 2 * eviction.MAX_REMOVALS
     queue.do(*(c.Perform(ANN, member(7, number)) for number in reversed(range(count))))
     queue.perform(size(7))
     queue.entry(c.MemoryLimit(LIMIT, 1))

@@ -11,11 +11,11 @@ from raftd.jobs.capacity import (
     admission,
     allowances,
     budgets,
+    eviction,
     framework_results,
-    kept_data_eviction,
-    kept_data_removal,
     memory_and_disk_limits,
     memory_estimate,
+    upkeep,
 )
 from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.capacity.kept_data import Kept
@@ -67,7 +67,7 @@ def _errors_have_no_budget(original: Any) -> Any:
 
 @mutant(
     "the key of a chord's callback is evicted",
-    kept_data_removal,
+    eviction,
     "_renew",
     focus=Focus(
         {**dict.fromkeys(SESSION_WORK, 200), "session workflow": 100}, {"max_memory_bytes": 20_000}
@@ -137,7 +137,7 @@ def _dropped_set_leaves_no_mark(original: Any) -> Any:
     return lambda *arguments: None
 
 
-@mutant("parent receives partial results", kept_data_removal, "drop_set")
+@mutant("parent receives partial results", eviction, "drop_set")
 def _parent_receives_partial_results(original: Any) -> Any:
     def drop_set(queue: Queue, *arguments: Any) -> None:
         original(queue, *arguments)
@@ -147,7 +147,7 @@ def _parent_receives_partial_results(original: Any) -> Any:
     return drop_set
 
 
-@mutant("expired results wait for a command", kept_data_eviction, "find_next_due_ms")
+@mutant("expired results wait for a command", upkeep, "find_next_due_ms")
 def _expired_results_wait_for_a_command(original: Any) -> Any:
     return lambda queue: None if (due_ms := original(queue)) != queue.now_ms else due_ms
 

@@ -1,15 +1,21 @@
-"""The removal of single items of kept data, because they are outdated or must be evicted."""
+"""The choice of the results, errors and idempotency keys to evict when they exceed a budget.
+
+The user who holds most of an overfull pool loses their oldest item, so that one tenant cannot
+displace the data of another. A set of results is useless without all its members, so it is dropped
+as a whole. `budgets.py` computes the budgets, and `upkeep.py` limits the evictions of one entry.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from heapq import heapify, heappop, heappush
 from typing import Any, cast
 
 from msgspec.structs import replace
 
-from raftd.jobs.capacity import framework_results
+from raftd.jobs.capacity import abandoned_sets, budgets, framework_results, memory_estimate
 from raftd.jobs.capacity.abandoned_sets import IDLE_MS
-from raftd.jobs.capacity.budgets import Resource, weigh
+from raftd.jobs.capacity.budgets import Excess, Resource, weigh
 from raftd.jobs.capacity.kept_data import Holding
 from raftd.jobs.containers.result_sets import ABANDONED, BY_AGE, ResultSet, SetKey
 from raftd.jobs.containers.sorted_pages import SortedPages
@@ -27,13 +33,45 @@ MAX_RENEWALS = 500
 _LARGE_SET_DIVISOR = 8
 
 
-def expire_next_value(queue: Queue) -> bool:
-    """Remove the value that has expired first. Return False if no value has expired."""
-    first = queue.values.expiring.min()
-    if first is None or queue.now_ms < first[0]:
-        return False
-    framework_results.expire(queue, queue.jobs[first[1]])
-    return True
+def evict_in_steps(queue: Queue) -> Iterator[bool]:
+    """Evict until all pools fit their budgets. Yield True after each item."""
+    renewals = MAX_RENEWALS
+    while True:
+        while _remove_dropped_member(queue):
+            yield True
+        memory_estimate.measure(queue)  # a tube may have lost its last value
+        if (excess := budgets.find_excess(queue)) is None:
+            return
+        are_sets = excess.pool is queue.kept.sets
+        lacks_memory = are_sets and excess.resource == "memory"
+        if lacks_memory and (displaced := abandoned_sets.find_displaced(queue)) is not None:
+            drop_set(queue, displaced, excess.resource)
+            yield True
+            continue
+        for owner in _choose_owners(excess):
+            holding = excess.pool.holdings[owner]
+            if are_sets:
+                chosen = _choose_set(queue, holding, excess.resource)
+                drop_set(queue, chosen, excess.resource)
+            elif excess.pool is queue.kept.errors:
+                _evict_error(queue, holding)
+            elif not evict_oldest(queue, holding.items, renewals > 0):
+                renewals -= 1
+                continue
+            yield True
+
+
+def _choose_owners(excess: Excess) -> Iterator[str]:
+    """Yield the owner who holds most, for as long as the pool exceeds its budget."""
+    pool, resource, budget_bytes = excess
+    owners = [(-weigh(holding, resource), owner) for owner, holding in pool.holdings.items()]
+    heapify(owners)
+    while weigh(pool, resource) > budget_bytes:
+        _, owner = heappop(owners)
+        if owner in pool.holdings:  # the mark of a dropped set can replace another owner's value
+            yield owner
+        if (holding := pool.holdings.get(owner)) is not None:
+            heappush(owners, (-weigh(holding, resource), owner))
 
 
 def evict_oldest(queue: Queue, items: Mapping[str, SortedPages[Any]], can_renew: bool) -> bool:
@@ -71,7 +109,7 @@ def _renew(queue: Queue, key: str) -> bool:
     return True
 
 
-def evict_error(queue: Queue, holding: Holding) -> None:
+def _evict_error(queue: Queue, holding: Holding) -> None:
     """Evict the traceback and the failed attempts of the oldest job, or else its error."""
     details = queue.tracking.details
     if (id := holding.items["traceback"].min()) is not None:
@@ -87,7 +125,7 @@ def evict_error(queue: Queue, holding: Holding) -> None:
     queue.count_errors(id, queue.kept_errors[id].owner)
 
 
-def choose_set(queue: Queue, holding: Holding, resource: Resource) -> ResultSet:
+def _choose_set(queue: Queue, holding: Holding, resource: Resource) -> ResultSet:
     """Return the largest set, or an abandoned set if none is large.
 
     Otherwise many small, abandoned sets would fail each new chord or parent until they expire.
@@ -116,7 +154,7 @@ def drop_set(queue: Queue, dropped: ResultSet, resource: Resource) -> None:
         parent.lacked = resource
 
 
-def remove_dropped_member(queue: Queue) -> bool:
+def _remove_dropped_member(queue: Queue) -> bool:
     """Remove a member of a dropped set. Return False if no such member remains."""
     key = queue.sets.dropped.min()
     if key is None:

@@ -1,20 +1,22 @@
-"""The end of each entry: measure the queue, and make the kept data fit its budgets."""
+"""The work at the end of each entry: remove expired data, measure the queue, and evict.
+
+No request is rejected because results, errors or idempotency keys need space. They are stored
+first, and this module then restores the budgets. An entry removes a bounded number of items, but
+always enough to offset what it has added. The leader appends further entries for the rest.
+"""
 
 from __future__ import annotations
-
-from collections.abc import Iterator
-from heapq import heapify, heappop, heappush
 
 from raftd.jobs.capacity import (
     abandoned_sets,
     budgets,
-    kept_data_removal,
+    eviction,
+    framework_results,
     memory_and_disk_limits,
     memory_estimate,
 )
 from raftd.jobs.capacity.allowances import WORK_SHARE
-from raftd.jobs.capacity.budgets import Excess, weigh
-from raftd.jobs.capacity.kept_data_removal import MAX_REMOVALS, MAX_RENEWALS
+from raftd.jobs.capacity.eviction import MAX_REMOVALS
 from raftd.jobs.levels import upgrade_sweep
 from raftd.jobs.state import Queue
 
@@ -38,7 +40,7 @@ def end_entry(queue: Queue, size_before_bytes: int, large_before_bytes: int) -> 
         removals -= 1
     memory_estimate.measure(queue)
     if has_upkeep and (queue.sets.dropped or budgets.find_excess(queue)):
-        steps = _evict(queue)
+        steps = eviction.evict_in_steps(queue)
         while (
             removals > 0
             or kept.size_bytes > size_before_bytes
@@ -70,7 +72,7 @@ def find_next_due_ms(queue: Queue) -> int | None:
 
 def _remove_next_outdated(queue: Queue) -> bool:
     """Remove, release, convert or abandon one item that is due. Return whether there was one."""
-    if kept_data_removal.expire_next_value(queue):
+    if framework_results.expire_next(queue):
         return True
     finished = queue.policies.finished
     if queue.values.unconverted:
@@ -85,44 +87,3 @@ def _remove_next_outdated(queue: Queue) -> bool:
             or abandoned_sets.abandon_next_idle(queue)
         )
     return True
-
-
-def _evict(queue: Queue) -> Iterator[bool]:
-    """Evict until all pools fit their budgets. Yield True after each item."""
-    renewals = MAX_RENEWALS
-    while True:
-        while kept_data_removal.remove_dropped_member(queue):
-            yield True
-        memory_estimate.measure(queue)  # a tube may have lost its last value
-        if (excess := budgets.find_excess(queue)) is None:
-            return
-        are_sets = excess.pool is queue.kept.sets
-        lacks_memory = are_sets and excess.resource == "memory"
-        if lacks_memory and (displaced := abandoned_sets.find_displaced(queue)) is not None:
-            kept_data_removal.drop_set(queue, displaced, excess.resource)
-            yield True
-            continue
-        for owner in _choose_owners(excess):
-            holding = excess.pool.holdings[owner]
-            if are_sets:
-                chosen = kept_data_removal.choose_set(queue, holding, excess.resource)
-                kept_data_removal.drop_set(queue, chosen, excess.resource)
-            elif excess.pool is queue.kept.errors:
-                kept_data_removal.evict_error(queue, holding)
-            elif not kept_data_removal.evict_oldest(queue, holding.items, renewals > 0):
-                renewals -= 1
-                continue
-            yield True
-
-
-def _choose_owners(excess: Excess) -> Iterator[str]:
-    """Yield the owner who holds most, for as long as the pool exceeds its budget."""
-    pool, resource, budget_bytes = excess
-    owners = [(-weigh(holding, resource), owner) for owner, holding in pool.holdings.items()]
-    heapify(owners)
-    while weigh(pool, resource) > budget_bytes:
-        _, owner = heappop(owners)
-        if owner in pool.holdings:  # the mark of a dropped set can replace another owner's value
-            yield owner
-        if (holding := pool.holdings.get(owner)) is not None:
-            heappush(owners, (-weigh(holding, resource), owner))
