@@ -12,11 +12,10 @@ from zlib import crc32
 
 from raftd.backups.damaged_bodies import read_bodies
 from raftd.common.reporting import describe_jobs
-from raftd.jobs import reservations
+from raftd.jobs import placement, reservations
 from raftd.jobs.capacity import framework_results
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import JobState, StoredBody
-from raftd.jobs.policies import removal
 from raftd.jobs.tracking.departures import Departure
 from raftd.limits import LIMITS
 from raftd.schema.levels import BODY_FILES_LEVEL
@@ -95,7 +94,7 @@ class SavedState(ABC):
                     reservations.end_reservation(machine, job)
                 else:
                     reservations.dequeue(machine, job)
-                removal.discard(machine, job, Departure.DAMAGED)
+                placement.discard(machine, job, Departure.DAMAGED)
                 machine.drop_if_unused(job.tube)
         framework_results.store_notices(machine)
         self.missing_ids = ids

@@ -1,9 +1,16 @@
-"""Adding jobs to a tube's ready, delayed and buried queues, and removing them."""
+"""The creation of jobs, their placement in the queues of a tube, and their removal.
+
+A job changes its state in two steps. `reservations.dequeue` or `reservations.end_reservation` takes
+it out of the old state, and a function here then queues or removes it. Between the two steps, the
+job is *dequeued*: it is in the job table, but in no queue, and must not be dispatched.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import repeat
+
+from msgspec.structs import replace
 
 from raftd.jobs import reservations
 from raftd.jobs.containers.side_tables import OptionRows
@@ -24,8 +31,8 @@ from raftd.jobs.model.job_events import JobEventKind, RunSessions
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import records, unique_keys
 from raftd.jobs.state import Queue
-from raftd.jobs.tracking.departures import Departure
-from raftd.jobs.tracking.outcomes import Ending
+from raftd.jobs.tracking import attempts
+from raftd.jobs.tracking.departures import Departure, Ending
 from raftd.jobs.workflows import groups, parents_and_replacements, turns
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema import commands as c
@@ -162,7 +169,75 @@ def exchange(queue: Queue, job: Job, value: Value) -> None:
     add(queue, value)
 
 
+# -- expiry, eviction and cancellation ----------------------------------------------------------
+
+
+def discard(queue: Queue, job: Job, departure: Departure) -> None:
+    """Remove a dequeued job that no session has deleted or replaced, and report its event."""
+    remove(queue, job, departure)
+    report_event(queue, job, departure.event, None)
+
+
+def discard_queued(queue: Queue, job: Job, departure: Departure) -> None:
+    """Dequeue and discard a job, and drop its tube if that is now unused."""
+    reservations.dequeue(queue, job)
+    discard(queue, job, departure)
+    queue.drop_if_unused(job.tube)
+
+
+def remove_if_cancelled(
+    queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None
+) -> bool:
+    """Remove a job whose reservation has ended with `event`, if it was cancelled meanwhile."""
+    if job.id not in queue.tracking.cancelled:
+        return False
+    report_event(queue, job, event, session)
+    discard(queue, job, Departure.CANCELLED)
+    reservations.reservation_ended(queue, job.tube)
+    queue.drop_if_unused(job.tube)
+    return True
+
+
+def report_event(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
+    """Report an event for a dequeued job. The listener must not see it as reserved."""
+    job.state = JobState.READY
+    queue.on_job_event(event, job, session)
+
+
+def cancel(queue: Queue, job: Job) -> None:
+    """Remove a job. If it is reserved, mark it instead, and notify its worker.
+
+    A marked job is removed when its reservation ends, and counts as done only if it is deleted.
+    """
+    if job.state is not JobState.RESERVED:
+        reservations.dequeue(queue, job)
+        discard(queue, job, Departure.CANCELLED)
+        reservations.queued_job_removed(queue, job.tube)
+        queue.drop_if_unused(job.tube)
+    elif job.id not in queue.tracking.cancelled:
+        queue.tracking.cancelled.add(job.id)
+        attempts.notify_worker(queue, job, "cancelled")
+
+
 # -- new jobs -----------------------------------------------------------------------------------
+
+
+def apply_defaults(
+    queue: Queue, name: str, job: NewJob, takes_pri: bool, takes_ttr: bool
+) -> NewJob:
+    """Return `job` with the selected defaults of the tube `name`, where its policy has them.
+
+    Listeners call this before they submit a put, so the log contains the final values. A schedule
+    calls it at each occurrence.
+    """
+    tube = queue.policies.tubes.get(name)
+    if tube is None or tube.policy is None:
+        return job
+    if takes_pri and tube.policy.default_pri is not None:
+        job = replace(job, pri=tube.policy.default_pri)
+    if takes_ttr and tube.policy.default_ttr_ms:
+        job = replace(job, ttr_ms=tube.policy.default_ttr_ms)
+    return job
 
 
 def to_job(id: int, tube: Tube, new: Template, body: bytes, created_ms: int) -> Job:

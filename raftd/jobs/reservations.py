@@ -1,4 +1,9 @@
-"""Reserving jobs and dispatching them to waiting sessions."""
+"""Reserving jobs, and dispatching them to the sessions that wait for them.
+
+A tube must never have both an available job and a waiter, or a worker would sit idle. Whatever
+makes a job ready or lifts a limit on concurrency or rate therefore calls `dispatch`. If the entry
+runs out of steps, the tube is listed in `Queue.undispatched`, and the next entry continues.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from raftd.jobs.model.job import URGENT_PRI, WAITING_MS, Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession, ConnectionSession, Wait
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import rate_limit, records, tube_expiry
+from raftd.jobs.policies import records, tube_expiry
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
@@ -19,6 +24,9 @@ from raftd.limits import MAX_CREDIT
 from raftd.schema import replies as r
 from raftd.schema.users import Right
 
+_US_PER_MS = 1_000
+#: `Policy.rate` is in thousandths of a job per second.
+_RATE_UNIT_US = 1_000_000_000
 # Looking up an enum member is slow.
 _READY, _RESERVED = JobState.READY, JobState.RESERVED
 _TTR, _RESERVED_EVENT = Kind.TTR, JobEventKind.RESERVED
@@ -215,7 +223,7 @@ def reserve(queue: Queue, session: AnySession, job: Job, wait: Wait | None = Non
     queue.timers.add((job.deadline_ms, _TTR, job.id))
     policy = tube.policy
     if policy is not None and policy.rate:
-        rate_limit.consume_rate_token(queue, tube)
+        consume_rate_token(queue, tube)
     can_have_limit = (policy is not None and policy.time_limit_ms) or queue.tracking.details.count
     if can_have_limit and (wait is None or wait.starts_next_job):
         attempts.start_time_limit(queue, job)
@@ -269,3 +277,30 @@ def dequeue(queue: Queue, job: Job) -> None:
         tube.buried.remove((job.burial_key, job.id))
         queue.counts.buried -= 1
         parents_and_replacements.count_buried(queue, job, -1)
+
+
+# -- rate limits --------------------------------------------------------------------------------
+
+
+def consume_rate_token(queue: Queue, tube: Tube) -> None:
+    """Consume one of the tube's rate limit tokens for a new reservation.
+
+    The limit is a token bucket that holds `burst` tokens and refills at `rate`. While the bucket is
+    empty, reservations are blocked. `tube.bucket_full_us` is the time at which the bucket is full
+    again.
+    """
+    policy = tube.policy
+    assert policy is not None
+    token_us = _RATE_UNIT_US // policy.rate
+    tube.bucket_full_us = max(tube.bucket_full_us, queue.now_ms * _US_PER_MS) + token_us
+    until_ms = (tube.bucket_full_us - (policy.burst - 1) * token_us) // _US_PER_MS
+    if until_ms > queue.now_ms:
+        clear_rate_limit(queue, tube)  # a timer may be pending, as reserve-job ignores the limit
+        tube.limited_until_ms = until_ms
+        queue.timers.add((until_ms, Kind.RATE, tube.name))
+
+
+def clear_rate_limit(queue: Queue, tube: Tube) -> None:
+    if tube.limited_until_ms:
+        queue.timers.remove((tube.limited_until_ms, Kind.RATE, tube.name))
+        tube.limited_until_ms = 0

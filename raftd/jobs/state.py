@@ -16,7 +16,6 @@ from raftd.jobs.containers.result_sets import ResultSet, ResultSets
 from raftd.jobs.containers.schedule_table import Schedules
 from raftd.jobs.containers.side_tables import SideTable, SideTables
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind, Timers
 from raftd.jobs.containers.value_table import Values
 from raftd.jobs.levels.rules import select_rules
@@ -71,7 +70,7 @@ class ErrorTable(SideTable[str]):
     """The error from the last failed attempt of each job."""
 
     def measure(self, row: str) -> tuple[int, int]:
-        return _ERROR_BYTES + text_bytes(row), 0
+        return _ERROR_BYTES + sizes.text_bytes(row), 0
 
 
 class Clients:

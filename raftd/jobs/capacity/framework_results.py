@@ -27,7 +27,7 @@ from raftd.jobs.model.job import (
     share_number,
 )
 from raftd.jobs.model.job_events import JobEventKind
-from raftd.jobs.policies import overflow_and_dead_letters, removal
+from raftd.jobs.policies import overflow_and_dead_letters
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.schema.operations import NewJob
@@ -121,7 +121,7 @@ def _enqueue(queue: Queue, value: Value) -> None:
 def delete(queue: Queue, tube: str, key: str) -> None:
     """Remove a value if it exists."""
     if (value := find(queue, tube, key, queue.now_ms)) is not None:
-        removal.discard_queued(queue, value, Departure.DELETED)
+        placement.discard_queued(queue, value, Departure.DELETED)
 
 
 def expire_next(queue: Queue) -> bool:
@@ -130,7 +130,7 @@ def expire_next(queue: Queue) -> bool:
     if first is None or queue.now_ms < first[0]:
         return False
     queue.policies.expired += 1
-    removal.discard_queued(queue, queue.jobs[first[1]], Departure.VALUE_EXPIRED)
+    placement.discard_queued(queue, queue.jobs[first[1]], Departure.VALUE_EXPIRED)
     return True
 
 
@@ -140,7 +140,7 @@ def evict(queue: Queue, value: Value) -> None:
     if value.keeping.is_final:
         id = _to_ending_id(name, value.key)
         queue.tracking.endings.add(id, name, "evicted", value.keeper.owner or "")
-    removal.discard_queued(queue, value, Departure.VALUE_EVICTED)
+    placement.discard_queued(queue, value, Departure.VALUE_EVICTED)
 
 
 def was_evicted(queue: Queue, tube: str, key: str) -> bool:

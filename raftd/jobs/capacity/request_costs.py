@@ -8,7 +8,6 @@ from operator import attrgetter
 from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.model.job import Job, Value
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import parents_and_replacements
@@ -81,10 +80,10 @@ class Cost(Struct, gc=False):
         if put.ttl_ms:
             memory += sizes.TTL + sizes.POLICY_RECORD
         if put.unique is not None:
-            text += text_bytes(put.unique.key)
-            memory += sizes.UNIQUE_KEY + text_bytes(put.unique.key) + sizes.POLICY_RECORD
+            text += sizes.text_bytes(put.unique.key)
+            memory += sizes.UNIQUE_KEY + sizes.text_bytes(put.unique.key) + sizes.POLICY_RECORD
         if put.group:
-            text += text_bytes(put.group)
+            text += sizes.text_bytes(put.group)
             memory += sizes.MEMBER
             for tube in tubes:
                 self._add_group(queue, tube, put.group)
@@ -98,7 +97,7 @@ class Cost(Struct, gc=False):
             self.other_bytes += len(lengths) * len(tubes) * text
             self.memory_bytes += len(lengths) * len(tubes) * memory
         if put.key:
-            self.other_bytes += text_bytes(put.key)
+            self.other_bytes += sizes.text_bytes(put.key)
         if put.may_overfill:
             self.may_overfill = True
 
@@ -106,7 +105,7 @@ class Cost(Struct, gc=False):
         tube = queue.tubes.get(name)
         groups = tube.groups if tube is not None else None
         if groups is None or group not in groups.by_name:
-            self.memory_bytes += sizes.GROUP + text_bytes(group)
+            self.memory_bytes += sizes.GROUP + sizes.text_bytes(group)
             self.memory_bytes += sizes.TUBE_GROUPS + sizes.TUBE_GROUPS_MARGIN
 
     def store_as_value(self, tube: str, old: Value | None) -> None:

@@ -1,8 +1,10 @@
-"""The memory of each item of the state in bytes, without its texts and bodies.
+"""The memory that the items of the state use, in bytes. The constants exclude texts and bodies.
 
 Admission depends on these numbers, so changing one requires a feature level.
 `tests/jobs/policies/test_memory.py` checks that they are upper bounds.
 """
+
+from collections.abc import Iterable
 
 from raftd.limits import MAX_PROGRESS_LENGTH, MIN_STORED_BODY_BYTES
 
@@ -69,3 +71,16 @@ WITHOUT_ROOM = 120
 def of_body(size_bytes: int) -> int:
     """Return the memory for a body of `size_bytes`. A large body is moved to a body file."""
     return size_bytes if size_bytes < MIN_STORED_BODY_BYTES else LARGE_BODY
+
+
+def text_bytes(text: str) -> int:
+    """Return an upper bound on the memory for the characters of `text`.
+
+    Python uses up to four bytes for every character of a string that is not ASCII.
+    """
+    return len(text) if text.isascii() else 4 * len(text)
+
+
+def header_bytes(headers: Iterable[tuple[str, str]]) -> int:
+    """Return an upper bound on the size of all names and values, in memory and in UTF-8."""
+    return text_bytes("".join(map("".join, headers))) if headers else 0

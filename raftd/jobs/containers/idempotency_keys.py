@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.kept_data import Kept
-from raftd.jobs.containers.text_size import text_bytes
 from raftd.schema.replies import InsertedMany, KeyReused
 
 #: Lifetime of an idempotency key in milliseconds of log time (one hour). Producers retry within
@@ -88,5 +87,5 @@ class IdempotencyKeys:
 def _describe(key: str, used: KeyUse) -> tuple[str, int]:
     """Return the owner of a key, and the memory that the key uses."""
     owner, separator, _ = key.partition("\n")
-    size_bytes = sizes.IDEMPOTENCY_KEY + text_bytes(key) + len(used.fingerprint)
+    size_bytes = sizes.IDEMPOTENCY_KEY + sizes.text_bytes(key) + len(used.fingerprint)
     return owner if separator else "", size_bytes

@@ -14,7 +14,6 @@ from msgspec import Struct
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.kept_data import Kept, count_in_tube
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.containers.text_size import text_bytes
 
 #: The tube of a store and the name of a set of its values, or "" and the id of a parent.
 SetKey = tuple[str, Any]
@@ -167,4 +166,4 @@ class ResultSets:
 
 
 def _measure_record(key: SetKey) -> int:
-    return sizes.RESULT_SET + (len(key[0]) + text_bytes(key[1]) if key[0] else 0)
+    return sizes.RESULT_SET + (len(key[0]) + sizes.text_bytes(key[1]) if key[0] else 0)

@@ -10,7 +10,7 @@ from raftd.jobs import placement, reservations
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import GatewayState, Wait
-from raftd.jobs.policies import failures, removal
+from raftd.jobs.policies import failures
 from raftd.jobs.sessions import subscriptions
 from raftd.jobs.state import Queue
 from raftd.schema.commands import SetAside
@@ -29,7 +29,7 @@ def set_aside(queue: Queue, gateway: GatewayState, command: SetAside) -> None:
         else:
             reservations.dequeue(queue, job)
         failures.store_error(queue, job.id, "", DAMAGE_ERROR)
-        if not removal.remove_if_cancelled(queue, job, JobEventKind.BURIED, None):
+        if not placement.remove_if_cancelled(queue, job, JobEventKind.BURIED, None):
             placement.make_buried(queue, job, JobEventKind.BURIED, None)
     session = gateway.attached.get(command.session)
     wait = session.waits.get(command.request_id) if session is not None else None

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from raftd.jobs import placement
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.handlers import idle_periods
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import AnySession
-from raftd.jobs.policies import removal
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.workflows import parents_and_replacements
@@ -57,7 +57,7 @@ def timer_fired(queue: Queue, id: int, due_ms: int) -> None:
         _cancel_next_child(queue, id)
     elif parent.is_open:
         queue.policies.expired += 1
-        removal.discard_queued(queue, job, Departure.PARENT_EXPIRED)
+        placement.discard_queued(queue, job, Departure.PARENT_EXPIRED)
     elif not parent.pending:  # a child can have been added since the timer was set
         parents_and_replacements.end_wait(queue, job)
 
@@ -72,4 +72,4 @@ def _cancel_next_child(queue: Queue, id: int) -> None:
         parents_and_replacements.drop_parent(queue, id)
     if child in queue.workflows.parent_ids:
         queue.steps += queue.costs.eviction
-        removal.cancel(queue, queue.jobs[child])
+        placement.cancel(queue, queue.jobs[child])

@@ -20,7 +20,7 @@ from raftd.jobs.containers.schedule_table import Schedule, plan_bytes
 from raftd.jobs.levels import old_requests
 from raftd.jobs.model.job import JobState
 from raftd.jobs.model.session import AnySession
-from raftd.jobs.policies.defaults import apply_defaults
+from raftd.jobs.placement import apply_defaults
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r

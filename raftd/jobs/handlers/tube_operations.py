@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from raftd.jobs import reservations
+from raftd.jobs import placement, reservations
 from raftd.jobs.auth import audit, permissions
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.handlers import idle_periods
 from raftd.jobs.model.session import AnySession, ClientSession
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import policy_changes, removal, tube_expiry
+from raftd.jobs.policies import policy_changes, tube_expiry
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.limits import MAX_SESSION_TUBES
@@ -161,7 +161,7 @@ def lease_timed_out(queue: Queue, tube: Tube) -> None:
         job = queue.jobs[first[1]]
         reservations.dequeue(queue, job)
         queue.policies.expired += 1
-        removal.discard(queue, job, Departure.TUBE_EXPIRED)
+        placement.discard(queue, job, Departure.TUBE_EXPIRED)
         return
     _remove_declaration(queue, tube)
     if tube.policy is not None:

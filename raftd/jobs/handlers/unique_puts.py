@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from raftd.jobs import placement, reservations
 from raftd.jobs.capacity import admission
 from raftd.jobs.capacity.request_costs import Cost, Rejection
-from raftd.jobs.containers.text_size import text_bytes
+from raftd.jobs.capacity.sizes import text_bytes
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession

@@ -8,6 +8,6 @@ not need it use no extra memory.
 Functions that move, requeue or dead-letter a job expect the caller to have dequeued it.
 
 Read `failures.py`, `retries.py`, `overflow_and_dead_letters.py` and `job_expiry.py` first, and then
-`records.py` for the per-job data. Each other module has one rule. The limit on concurrency is
-applied in `raftd/jobs/reservations.py`.
+`records.py` for the per-job data. Each other module has one rule. The limits on concurrency and
+rate are applied in `raftd/jobs/reservations.py`.
 """

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raftd.jobs import reservations
+from raftd.jobs import placement, reservations
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import Job, JobState
-from raftd.jobs.policies import overflow_and_dead_letters, records, removal
+from raftd.jobs.policies import overflow_and_dead_letters, records
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.schema.policy import NO_POLICY
@@ -44,6 +44,6 @@ def expire(queue: Queue, job: Job) -> None:
     if (tube.policy or NO_POLICY).on_expire == "dead_letter":
         overflow_and_dead_letters.dead_letter_job(queue, job, "expired")
         return
-    removal.discard(queue, job, Departure.EXPIRED)
+    placement.discard(queue, job, Departure.EXPIRED)
     reservations.reservation_ended(queue, tube)
     queue.drop_if_unused(tube)

@@ -15,7 +15,7 @@ from raftd.jobs import placement, reservations
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.policies import records, removal
+from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.workflows import groups, parents_and_replacements
@@ -112,7 +112,7 @@ def _evict(queue: Queue, tube: Tube, jobs: list[Job]) -> bool:
             dead_letter_job(queue, job, "overflow")
         else:
             queue.policies.dropped += 1
-            removal.discard(queue, job, Departure.DROPPED)
+            placement.discard(queue, job, Departure.DROPPED)
     return True
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftd.jobs import reservations
-from raftd.jobs.policies import rate_limit, tube_expiry
+from raftd.jobs.policies import tube_expiry
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import groups
 from raftd.limits import MAX_POLICIES
@@ -51,7 +51,7 @@ def apply_changes(queue: Queue, changes: list[PolicyChange]) -> r.PoliciesSet | 
         # changes cannot bypass the rate limit.
         if old is None or policy is None or (old.rate, old.burst) != (policy.rate, policy.burst):
             tube.bucket_full_us = 0
-            rate_limit.clear_rate_limit(queue, tube)
+            reservations.clear_rate_limit(queue, tube)
         reservations.dispatch(queue, tube)
         queue.drop_if_unused(tube)
     return r.PoliciesSet(policies.last_version)

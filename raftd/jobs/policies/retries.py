@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from raftd.jobs import placement, reservations
 from raftd.jobs.model.job import Job, SessionKey
 from raftd.jobs.model.job_events import JobEventKind
-from raftd.jobs.policies import job_expiry, overflow_and_dead_letters, records, removal
+from raftd.jobs.policies import job_expiry, overflow_and_dead_letters, records
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.workflows import parents_and_replacements
@@ -88,9 +88,9 @@ def last_attempt_failed(
     queue: Queue, job: Job, reason: DeadReason, event: JobEventKind, session: SessionKey | None
 ) -> None:
     """Report a failed attempt, and dead-letter `job`."""
-    if removal.remove_if_cancelled(queue, job, event, session):
+    if placement.remove_if_cancelled(queue, job, event, session):
         return
-    removal.report_event(queue, job, event, session)
+    placement.report_event(queue, job, event, session)
     queue.steps += queue.costs.eviction
     overflow_and_dead_letters.dead_letter_job(queue, job, reason)
 
@@ -106,16 +106,16 @@ def requeue(
 
     If its replacement is waiting, the job is removed, so that the replacement runs instead.
     """
-    if removal.remove_if_cancelled(queue, job, event, session):
+    if placement.remove_if_cancelled(queue, job, event, session):
         return
     if job_expiry.is_overdue(queue, job):
         job_expiry.ttl_expired(queue, job)
     if queue.policy_record(job).has_expired and records.find_ttl_ms(queue, job):
-        removal.report_event(queue, job, event, session)
+        placement.report_event(queue, job, event, session)
         job_expiry.expire(queue, job)
     elif queue.workflows.replacements and parents_and_replacements.is_superseded(queue, job):
-        removal.report_event(queue, job, event, session)
-        removal.discard(queue, job, Departure.SUPERSEDED)
+        placement.report_event(queue, job, event, session)
+        placement.discard(queue, job, Departure.SUPERSEDED)
         reservations.reservation_ended(queue, job.tube)
     else:
         placement.enqueue(queue, job, delay_ms, event, session)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.jobs.containers.text_size import text_bytes
+from raftd.jobs.capacity.sizes import text_bytes
 from raftd.jobs.model.job import Job
 from raftd.jobs.state import Queue
 from raftd.schema.operations import Unique

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from itertools import islice
 
 from raftd.jobs.auth import permissions
-from raftd.jobs.containers.text_size import header_bytes
+from raftd.jobs.capacity.sizes import header_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.session import NO_NODE, ClientSession, Wait

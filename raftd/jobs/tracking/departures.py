@@ -1,15 +1,33 @@
-"""All the ways in which a job can leave the queue (docs/reference/rules.md: Departures).
+"""The ways in which a job can leave the queue, and the outcomes of the most recent departures.
 
-`placement.remove` requires one of them, counts it, and records its outcome (I61). A job that dies
-or is buried does not leave the queue.
+`placement.remove` requires a `Departure`, counts it, and records its outcome (I61). A job that dies
+or is buried does not leave the queue (docs/reference/rules.md: Departures).
+
+A client that waits for a job learns its outcome from `Endings`, even if the job ended before the
+request arrived, or while the client moved to another node.
 """
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Iterator
 from enum import StrEnum
+from functools import lru_cache
+from typing import Literal
 
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.schema.replies import JobOutcome
+
+#: The outcome of a job, "retained" for a done job whose result was stored, or "evicted" for a value
+#: that was removed early (`capacity/framework_results.py`).
+Ending = JobOutcome | Literal["retained", "evicted"]
+
+#: Number of endings that are kept under any memory limit. They use up to 4 MB.
+MIN_ENDINGS = 1 << 15
+#: Number of endings that are evicted together, so that their owner is selected rarely.
+_EVICTED_TOGETHER = 256
+#: The endings are spread over several dicts, because growing a large dict stalls the node.
+_SHARDS = 16
 
 
 class Departure(StrEnum):
@@ -39,3 +57,78 @@ class Departure(StrEnum):
         member = str.__new__(cls, name)
         member._value_, member.outcome, member.event = name, outcome, event
         return member
+
+
+@lru_cache(1_024)
+def _share(tube: str, ending: Ending) -> tuple[str, Ending]:
+    """Return a recently used, equal tuple. Most endings thereby need no object of their own."""
+    return tube, ending
+
+
+class Endings:
+    """The latest endings. The owner who has the most loses the oldest."""
+
+    def __init__(self) -> None:
+        self.shards: list[dict[int, tuple[str, Ending]]] = [{} for _ in range(_SHARDS)]
+        #: The ids by owner (`Access.identity`, or ""), oldest first.
+        self._ids: dict[str, deque[int]] = {}
+        self.count = 0
+        #: The endings from below feature level 9, until the first eviction.
+        self.inherited: dict[int, tuple[str, Ending]] = {}
+        self.resize(0)
+
+    def resize(self, count: int) -> None:
+        """Keep `count` endings from now on, or `MIN_ENDINGS` if that is more."""
+        self._max_count = max(count, MIN_ENDINGS) + _EVICTED_TOGETHER
+
+    def add(self, id: int, tube: str, ending: Ending, owner: str = "") -> None:
+        """Add an ending, and evict old endings if there are too many."""
+        self.load(id, tube, ending, owner)
+        if self.count >= self._max_count:
+            self._evict()
+
+    def load(self, id: int, tube: str, ending: Ending, owner: str) -> None:
+        """Add an ending. If a restored job ends again, its ending keeps its place."""
+        shard = self.shards[id % _SHARDS]
+        if id not in shard:
+            self.count += 1
+            try:
+                self._ids[owner].append(id)
+            except KeyError:
+                self._ids[owner] = deque([id])
+        shard[id] = _share(tube, ending)
+
+    def set_aside(self) -> None:
+        """Move all endings to `inherited`, when the cluster reaches feature level 9.
+
+        Older versions evict other endings, so nodes can differ in these, and no transition may
+        depend on them.
+        """
+        self.inherited = {id: (tube, ending) for id, tube, ending, _ in self}
+        self.shards, self._ids, self.count = [{} for _ in range(_SHARDS)], {}, 0
+
+    def _evict(self) -> None:
+        self.inherited.clear()
+        _, owner = max((len(ids), owner) for owner, ids in self._ids.items())
+        ids, shards = self._ids[owner], self.shards
+        count = min(_EVICTED_TOGETHER, len(ids))
+        for _ in range(count):
+            id = ids.popleft()
+            del shards[id % _SHARDS][id]
+        self.count -= count
+        if not ids:
+            del self._ids[owner]
+
+    def find(self, id: int) -> tuple[str, Ending] | None:
+        """Return the tube and ending of a job, or None if it has not ended recently."""
+        return self.find_replicated(id) or self.inherited.get(id)
+
+    def find_replicated(self, id: int) -> tuple[str, Ending] | None:
+        """Like `find`, but all nodes give the same answer."""
+        return self.shards[id % _SHARDS].get(id)
+
+    def __iter__(self) -> Iterator[tuple[int, str, Ending, str]]:
+        """Yield the arguments of `load` that recreate the table."""
+        for owner, ids in sorted(self._ids.items()):
+            for id in ids:
+                yield id, *self.shards[id % _SHARDS][id], owner

@@ -1,4 +1,4 @@
-"""Headers, time limits, failures, progress and cancellations, by job id."""
+"""Headers, time limits, failures, notices, progress and cancellations, by job id."""
 
 from __future__ import annotations
 
@@ -8,12 +8,9 @@ from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.side_tables import OptionTable, SideTable, SideTables
-from raftd.jobs.containers.text_size import header_bytes, text_bytes
-from raftd.jobs.tracking.departures import Departure
-from raftd.jobs.tracking.notices import NoticesTable
-from raftd.jobs.tracking.outcomes import Endings
+from raftd.jobs.tracking.departures import Departure, Endings
 from raftd.schema.levels import Since
-from raftd.schema.operations import Headers, Put
+from raftd.schema.operations import Headers, Notices, Put
 
 #: A failed attempt: its log time, the name of its worker (or ""), and its error.
 FailedAttempt = tuple[int, str, str]
@@ -39,10 +36,10 @@ class JobDetails(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_
     @property
     def size_bytes(self) -> int:
         """The approximate memory for the texts."""
-        size_bytes = _ITEM_BYTES * len(self.headers) + header_bytes(self.headers)
+        size_bytes = _ITEM_BYTES * len(self.headers) + sizes.header_bytes(self.headers)
         for _, worker, error in self.failures:
-            size_bytes += _ITEM_BYTES + text_bytes(worker) + text_bytes(error)
-        return size_bytes + text_bytes(self.traceback)
+            size_bytes += _ITEM_BYTES + sizes.text_bytes(worker) + sizes.text_bytes(error)
+        return size_bytes + sizes.text_bytes(self.traceback)
 
 
 NO_DETAILS = JobDetails()
@@ -63,7 +60,35 @@ class DetailsTable(OptionTable[JobDetails]):
         return size_bytes, put_bytes if row.headers or row.time_limit_ms else 0
 
     def count_text_bytes(self, row: JobDetails) -> int:
-        return header_bytes(row.headers)
+        return sizes.header_bytes(row.headers)
+
+
+class NoticesTable(OptionTable[Notices]):
+    """The notices of jobs (`Put.notices`), which report that a result may never be stored.
+
+    A job can stop in the middle of any transition, so its notices are stored at the end of the
+    entry (`capacity/framework_results.py`).
+    """
+
+    def __init__(self, tables: SideTables) -> None:
+        super().__init__(tables)
+        #: The notices to store, by job id. Empty between entries.
+        self.due: dict[int, Notices] = {}
+
+    def to_row(self, put: Put) -> Notices | None:
+        return put.notices
+
+    def measure(self, row: Notices) -> tuple[int, int]:
+        size_bytes = sizes.NOTICES + sizes.NOTICE * len(row.all_keys) + self.count_text_bytes(row)
+        return size_bytes, size_bytes
+
+    def count_text_bytes(self, row: Notices) -> int:
+        return len(row.tube) + sum(map(sizes.text_bytes, row.all_keys))
+
+    def job_stopped(self, id: int) -> None:
+        """Record that a job was buried, has died, or is being removed unfinished."""
+        if (row := self.get(id)) is not None:
+            self.due[id] = row
 
 
 class AttemptState(Struct, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from raftd.jobs.capacity.sizes import text_bytes
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.group_data import LARGE_GROUP_JOBS, Group, GroupRules, Member, TubeGroups
 from raftd.jobs.model.job import Job, JobState

@@ -2,7 +2,7 @@
 
 A wait is not replicated. It starts with a linearizable read of the job's outcome. If the job has
 not ended, this node checks it again after each of its events. A client that loses its connection
-repeats the wait on another node, which finds the outcome in `jobs/tracking/outcomes.py`.
+repeats the wait on another node, which finds the outcome in `jobs/tracking/departures.py`.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.jobs.containers.text_size import header_bytes
+from raftd.jobs.capacity.sizes import header_bytes
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.policies.defaults import apply_defaults
+from raftd.jobs.placement import apply_defaults
 from raftd.limits import (
     MAX_COMPANION_BYTES,
     MAX_DELIVERED_BYTES,

@@ -13,7 +13,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.errors import UNDECODABLE
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.policies.defaults import apply_defaults
+from raftd.jobs.placement import apply_defaults
 from raftd.limits import MAX_HTTP_BODY_BYTES, MAX_JOBS_PER_PUT, MAX_KEY_LENGTH
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -13,7 +13,7 @@ from raftd.jobs.policies.unique_keys import read_unique_job
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.jobs.state import ignore_job_event
-from raftd.jobs.tracking import outcomes
+from raftd.jobs.tracking import departures
 from raftd.node.gateway.job_waits import find_outcome
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -118,7 +118,7 @@ def test_keys_that_name_a_tube_stay_within_the_share_of_kept_data():
 
 
 def test_one_user_does_not_evict_the_outcomes_of_another(monkeypatch):
-    monkeypatch.setattr(outcomes, "MIN_ENDINGS", 20)
+    monkeypatch.setattr(departures, "MIN_ENDINGS", 20)
     queue = Tenants()
     kept = queue.finish(b"", BOB)
     first, *_ = (queue.finish(b"") for _ in range(300))

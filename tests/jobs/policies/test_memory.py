@@ -15,7 +15,7 @@ from raftd.jobs.snapshot import read
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.jobs.state import ignore_job_event
-from raftd.jobs.tracking.outcomes import MIN_ENDINGS, Endings
+from raftd.jobs.tracking.departures import MIN_ENDINGS, Endings
 from raftd.limits import MAX_HEADERS
 from raftd.schema import commands as c
 from raftd.schema import operations as o

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.tracking import outcomes
+from raftd.jobs.tracking import departures
 from raftd.node.gateway.job_waits import find_outcome
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -113,8 +113,8 @@ def test_a_replayed_job_can_end_again():
 
 
 def test_the_outcome_and_the_result_outlast_each_other(monkeypatch):
-    monkeypatch.setattr(outcomes, "MIN_ENDINGS", 3)
-    monkeypatch.setattr(outcomes, "_EVICTED_TOGETHER", 1)
+    monkeypatch.setattr(departures, "MIN_ENDINGS", 3)
+    monkeypatch.setattr(departures, "_EVICTED_TOGETHER", 1)
     queue = Tracked(mail=Policy(retain_ms=1_000))
     for tube in ("mail", "other", "other", "other", "mail"):
         queue.request(o.Delete([(queue.add("reserved", tube), 0)], b"sent"))

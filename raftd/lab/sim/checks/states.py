@@ -9,8 +9,8 @@ from zlib import crc32
 import msgspec
 
 from raftd.jobs.capacity import sizes
+from raftd.jobs.capacity.sizes import text_bytes
 from raftd.jobs.containers.schedule_table import plan_bytes
-from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.machine import Effects, StateMachine
 from raftd.jobs.snapshot.read import load
 from raftd.lab.sim.checks.access import check_access

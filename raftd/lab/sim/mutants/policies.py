@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from raftd.jobs import reservations
 from raftd.jobs.handlers import operation_table, schedules
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.tube import Tube
@@ -13,7 +14,6 @@ from raftd.jobs.policies import (
     job_expiry,
     overflow_and_dead_letters,
     policy_changes,
-    rate_limit,
     records,
     retries,
     tube_expiry,
@@ -198,7 +198,7 @@ def _use_of_a_tube_does_not_postpone_its_expiration(original: Any) -> Any:
     )
 
 
-@mutant("rate limit ignored", rate_limit, "consume_rate_token", seed=22)
+@mutant("rate limit ignored", reservations, "consume_rate_token", seed=22)
 def _rate_limit_ignored(original: Any) -> Any:
     return lambda machine, tube: None
 

@@ -13,14 +13,12 @@ from raftd.jobs.handlers import operation_table
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession, Wait
-from raftd.jobs.policies import failures, records, removal, retries
+from raftd.jobs.policies import failures, records, retries
 from raftd.jobs.policies.failures import Cause
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts, search
-from raftd.jobs.tracking.departures import Departure
-from raftd.jobs.tracking.job_details import DetailsTable
-from raftd.jobs.tracking.notices import NoticesTable
-from raftd.jobs.tracking.outcomes import Endings
+from raftd.jobs.tracking.departures import Departure, Endings
+from raftd.jobs.tracking.job_details import DetailsTable, NoticesTable
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import mutant
@@ -71,7 +69,7 @@ def _stop_notice_not_sent(original: Any) -> Any:
     return lambda queue, job, reason: None
 
 
-@mutant("cancellation lost with its worker", removal, "remove_if_cancelled")
+@mutant("cancellation lost with its worker", placement, "remove_if_cancelled")
 def _cancellation_lost_with_its_worker(original: Any) -> Any:
     def remove_if_cancelled(queue: Queue, job: Job, event: JobEventKind, session: Any) -> Any:
         if session is None:
