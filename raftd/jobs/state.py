@@ -1,8 +1,12 @@
-"""The replicated state of the queue, without its transitions."""
+"""The replicated state of the queue, without its transitions.
+
+Everything that can affect a reply must be reachable from `Queue`, and be saved in its snapshots or
+derived from them. Otherwise, a node that has restarted would diverge from its peers.
+"""
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 
 from raftd.jobs.auth.users import Access
 from raftd.jobs.capacity import sizes
@@ -11,7 +15,7 @@ from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.containers.body_locations import Bodies
 from raftd.jobs.containers.id_table import IdTable
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
-from raftd.jobs.containers.kept_errors import ErrorUse, KeptErrors
+from raftd.jobs.containers.kept_errors import ErrorTable, KeptErrors
 from raftd.jobs.containers.result_sets import ResultSet, ResultSets
 from raftd.jobs.containers.schedule_table import Schedules
 from raftd.jobs.containers.side_tables import SideTable, SideTables
@@ -41,9 +45,6 @@ from raftd.schema.operations import AttemptReport
 
 DEFAULT_TUBE = "default"
 
-#: Memory for an error in addition to its text, in bytes. Changing it requires a feature level.
-_ERROR_BYTES = 160
-
 AddressedReply = tuple[int, int, r.Reply]  # node, session, reply
 
 
@@ -64,13 +65,6 @@ class MeasurementListener:
 
     def set_dropped(self, dropped: ResultSet, resource: str) -> None:
         pass
-
-
-class ErrorTable(SideTable[str]):
-    """The error from the last failed attempt of each job."""
-
-    def measure(self, row: str) -> tuple[int, int]:
-        return _ERROR_BYTES + sizes.text_bytes(row), 0
 
 
 class Clients:
@@ -118,6 +112,29 @@ class Policies:
         self.dead = 0
 
 
+class TubeClaims(dict[str, str]):
+    """Tubes that are kept even while they are empty, and the users toward whose quota they count.
+
+    A user is an `Access.identity`, or "" if the tube counts for nobody. Change the table only with
+    `add` and `discard`, which keep `counts` equal to the number of each user's tubes.
+    """
+
+    def __init__(self, counts: Counter[str]) -> None:
+        self._counts = counts
+
+    def add(self, name: str, owner: str) -> None:
+        """Add a tube, or change its user."""
+        if previous := self.get(name):
+            self._counts[previous] -= 1
+        if owner:
+            self._counts[owner] += 1
+        self[name] = owner
+
+    def discard(self, name: str) -> None:
+        if previous := self.pop(name, ""):
+            self._counts[previous] -= 1
+
+
 class Queue:
     """The replicated state of the queue.
 
@@ -127,74 +144,80 @@ class Queue:
 
     def __init__(self, costs: Costs = COSTS) -> None:
         """`costs` must be the same on all nodes."""
+        # The position in the log, and the settings of the cluster.
         self.applied_index = 0
         self.now_ms = 0
-        self.settings = Settings(MAX_JOB_BYTES, SESSION_TIMEOUT_MS)
-        self.settings_index = 0  # index of the entry that set `settings`, or 0
-        self.is_disk_space_low = False
-        self.low_memory = LowMemory(False)
-        #: Declared tubes in order of declaration, and the users that declared them
-        #: (`Access.identity`, "" without authentication).
-        self.declarations: dict[str, str] = {}
-        #: The tubes that are not removed before their pause ends, and the users toward whose quota
-        #: they count ("" for a declared tube, which already counts).
-        self.kept_by_pause: dict[str, str] = {}
-        self.space = Space()
-        #: Derived from the state after each entry (`capacity/upkeep.py`).
-        self.usage = Usage()
-        self.upkeep_due_ms: int | None = None
-        self.kept = Kept()
-        self.keys = IdempotencyKeys(self.kept)
-        self.sets = ResultSets(self.kept)
-        self.values = Values(self.kept, self.sets)
-        self.side_tables = SideTables()
-        self.kept_errors = KeptErrors(self.side_tables, self.kept)
-        self.clients = Clients(self.side_tables)
-        self.policies = Policies(self.side_tables, self.kept, self.sets)
-        self.tracking = Tracking(self.side_tables)
-        self.workflows = Workflows(self.side_tables)
-        self.schedules = Schedules()
-        self.access = Access()
-        #: Listeners for job events and measurements. Not part of the state.
-        self.on_job_event: JobListener = ignore_job_event
-        self.observer = MeasurementListener()
         self._level = 0
         self.rules = select_rules(0)
-        self.jobs: IdTable[Job] = IdTable()
-        #: The locations of the bodies on this node. Not part of the state.
-        self.bodies = Bodies()
-        self.tubes: dict[str, Tube] = {}
-        #: The keys of `tubes`, for listings.
-        self.tube_names: SortedPages[str] = SortedPages()
-        self.gateways: dict[int, GatewayState] = {}
+        self.settings = Settings(MAX_JOB_BYTES, SESSION_TIMEOUT_MS)
+        self.settings_index = 0  # index of the entry that set `settings`, or 0
         #: Each node's data directory id. A node that presents a different id has lost acknowledged
         #: data.
         self.directories: dict[int, bytes] = {}
+        self.access = Access()
+
+        # Jobs.
+        self.jobs: IdTable[Job] = IdTable()
+        self.side_tables = tables = SideTables()
+        self.timers = Timers()
         self.counts = Counts()
-        #: Number of watched tubes, summed over all watch lists.
-        self.watches = 0
-        self.last_id = 0
+        self.last_id = self.last_token = 0
+        self.total_jobs = self.job_timeouts = 0
         self.activities = 0  # number of jobs that have an `Activity` of their own
         self.ready_retries = 0
-        self.last_token = 0
-        self.total_jobs = 0
-        self.job_timeouts = 0
+
+        # Tubes.
+        self.tubes: dict[str, Tube] = {}
+        #: The keys of `tubes`, for listings.
+        self.tube_names: SortedPages[str] = SortedPages()
         self.default = self.tube(DEFAULT_TUBE)
-        self.timers = Timers()
+        #: The declared tubes, in order of declaration.
+        self.declarations = TubeClaims(self.access.tube_counts)
+        #: The tubes that are not removed before their pause ends. A declared tube has no user here.
+        self.kept_by_pause = TubeClaims(self.access.tube_counts)
+        #: Tubes with ready jobs and waiting sessions that were not dispatched because of the step
+        #: limit. Other sessions cannot reserve these jobs.
+        self.undispatched: OrderedDict[str, Tube] = OrderedDict()
+
+        # Sessions.
+        self.gateways: dict[int, GatewayState] = {}
+        self.clients = Clients(tables)
+        #: Number of watched tubes, summed over all watch lists.
+        self.watches = 0
         #: Closed sessions that still watch tubes or have reservations.
         self.closing: deque[AnySession] = deque()
         #: Closed sessions that still watch tubes, by id: node, session, and gateway incarnation.
         #: These session numbers cannot be reused yet.
         self.closed: dict[tuple[int, int, int], ConnectionSession] = {}
-        #: Tubes with ready jobs and waiting sessions that were not dispatched because of the step
-        #: limit. Other sessions cannot reserve these jobs.
-        self.undispatched: OrderedDict[str, Tube] = OrderedDict()
-        #: Total steps used, for entry and loop iteration budgets. Not part of the state.
+
+        # Features, and the data that they keep after a job has ended or failed.
+        self.kept = Kept()
+        self.keys = IdempotencyKeys(self.kept)
+        self.sets = ResultSets(self.kept)
+        self.values = Values(self.kept, self.sets)
+        self.policies = Policies(tables, self.kept, self.sets)
+        self.tracking = Tracking(tables)
+        self.kept_errors = KeptErrors(tables, self.kept, self.clients.errors, self.tracking.details)
+        self.workflows = Workflows(tables)
+        self.schedules = Schedules()
+
+        # Limits. `capacity/upkeep.py` derives the last two after each entry.
+        self.space = Space()
+        self.is_disk_space_low = False
+        self.low_memory = LowMemory(False)
+        self.usage = Usage()
+        self.upkeep_due_ms: int | None = None
+
+        # The rest is local to this node, and not part of a snapshot.
+        self.bodies = Bodies()
+        self.on_job_event: JobListener = ignore_job_event
+        self.observer = MeasurementListener()
+        #: Total steps used, for the budgets of entries and loop iterations.
         self.steps = 0
         self.step_limit = 0  # value of `steps` at which the current part of the entry stops
         self._costs_since_level_2 = costs
         self.costs = COSTS_BEFORE_LEVEL_2
-        #: Replies to the current entry, in order. Not part of the state.
+        #: Replies to the current entry, in order.
         self.replies: list[AddressedReply] = []
 
     def __del__(self) -> None:
@@ -302,17 +325,6 @@ class Queue:
         """Return the number of failed attempts since the last reset."""
         return job.failures - self.policy_record(job).ignored_attempts
 
-    def count_errors(self, id: int, owner: str) -> None:
-        """Count the job's error and failed attempts as kept data, after they have changed."""
-        errors, details = self.clients.errors, self.tracking.details
-        error, row = errors.get(id), details.get(id)
-        size_bytes, put_bytes = details.measure(row) if row is not None else (0, 0)
-        self.kept_errors.discard(id)
-        if error is None and size_bytes == put_bytes:
-            return
-        error_bytes = errors.measure(error)[0] if error is not None else 0
-        self.kept_errors[id] = ErrorUse(owner, error_bytes, size_bytes - put_bytes)
-
     # -- tubes --------------------------------------------------------------------------------
 
     def tube(self, name: str) -> Tube:
@@ -347,18 +359,3 @@ class Queue:
             or tube.name in self.undispatched
             or (tube.policy is not None and tube.is_limited)
         )
-
-    def add_declaration(self, name: str, owner: str) -> None:
-        """Record that the user `owner` (`Access.identity`, or "") declared a tube."""
-        self.declarations[name] = owner
-        if owner:
-            self.access.tube_counts[owner] += 1
-
-    def set_kept_by_pause(self, name: str, owner: str | None) -> None:
-        """Record that a pause keeps a tube for the user `owner`, or with None, no longer does."""
-        if previous := self.kept_by_pause.pop(name, ""):
-            self.access.tube_counts[previous] -= 1
-        if owner is not None:
-            self.kept_by_pause[name] = owner
-        if owner:
-            self.access.tube_counts[owner] += 1

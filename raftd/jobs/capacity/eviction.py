@@ -122,7 +122,7 @@ def _evict_error(queue: Queue, holding: Holding) -> None:
         queue.kept.evicted["error"] += 1
         id = holding.items["error"].at(0)
         del queue.clients.errors[id]
-    queue.count_errors(id, queue.kept_errors[id].owner)
+    queue.kept_errors.recount(id, queue.kept_errors[id].owner)
 
 
 def _choose_set(queue: Queue, holding: Holding, resource: Resource) -> ResultSet:

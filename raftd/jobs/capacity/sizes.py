@@ -36,6 +36,7 @@ VALUE = 530
 RESULT_SET = 1_000
 #: A tube with values, and its rows in their tables. Each owner who uses it pays this.
 VALUE_TUBE = 1_550
+ERROR = 160
 #: The row and the index entry of an error or a traceback.
 ERROR_USE = 160
 OUTCOME = 120

@@ -1,4 +1,8 @@
-"""The owners of the errors and tracebacks of jobs, which are kept data since feature level 10."""
+"""The errors of jobs, and the users for whom they count.
+
+A failure cannot be rejected, so its error and traceback are *kept data*: the cluster evicts them
+when it needs their space (`capacity/eviction.py`).
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,14 @@ from typing import NamedTuple
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.containers.side_tables import SideTable, SideTables
+from raftd.jobs.tracking.job_details import DetailsTable
+
+
+class ErrorTable(SideTable[str]):
+    """The error from the last failed attempt of each job."""
+
+    def measure(self, row: str) -> tuple[int, int]:
+        return sizes.ERROR + sizes.text_bytes(row), 0
 
 
 class ErrorUse(NamedTuple):
@@ -28,9 +40,20 @@ class ErrorUse(NamedTuple):
 class KeptErrors(SideTable[ErrorUse]):
     """The jobs that have an error or failed attempts."""
 
-    def __init__(self, tables: SideTables, kept: Kept) -> None:
+    def __init__(
+        self, tables: SideTables, kept: Kept, errors: ErrorTable, details: DetailsTable
+    ) -> None:
         super().__init__(tables, weight=0)
-        self._kept = kept
+        self._kept, self._errors, self._details = kept, errors, details
+
+    def recount(self, id: int, owner: str) -> None:
+        """Count the job's error and failed attempts for `owner`, after they have changed."""
+        error, row = self._errors.get(id), self._details.get(id)
+        size_bytes, put_bytes = self._details.measure(row) if row is not None else (0, 0)
+        self.discard(id)
+        if error is not None or size_bytes != put_bytes:
+            error_bytes = self._errors.measure(error)[0] if error is not None else 0
+            self[id] = ErrorUse(owner, error_bytes, size_bytes - put_bytes)
 
     def measure(self, row: ErrorUse) -> tuple[int, int]:
         return sizes.ERROR_USE * len(row.list_items()), 0

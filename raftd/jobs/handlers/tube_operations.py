@@ -47,16 +47,16 @@ def _keep_paused_tube(queue: Queue, session: AnySession, tube: Tube) -> None:
     if tube.name in queue.kept_by_pause:
         return
     if tube.is_declared or not queue.rules.charges_paused_tubes:
-        queue.set_kept_by_pause(tube.name, "")
+        queue.kept_by_pause.add(tube.name, "")
     elif queue.access.can_keep_tube(session.login, queue.now_ms):
-        queue.set_kept_by_pause(tube.name, permissions.identity(queue, session))
+        queue.kept_by_pause.add(tube.name, permissions.identity(queue, session))
 
 
 def resume(queue: Queue, tube: Tube) -> None:
     _set_pause(queue, tube, 0)
     reservations.dispatch(queue, tube)
     if tube.name in queue.kept_by_pause:
-        queue.set_kept_by_pause(tube.name, None)
+        queue.kept_by_pause.discard(tube.name)
         queue.drop_if_unused(tube)
 
 
@@ -86,8 +86,8 @@ def declare(
         if owner and not is_counted and not access.can_keep_tube(session.login, queue.now_ms):
             return r.OverQuota()
         if name in queue.kept_by_pause:
-            queue.set_kept_by_pause(name, "")
-        queue.add_declaration(name, owner)
+            queue.kept_by_pause.add(name, "")
+        queue.declarations.add(name, owner)
         audit.record(queue, session, "declare", name)
     tube = queue.tube(name)
     tube.is_declared = True
@@ -116,11 +116,9 @@ def undeclare(
 
 
 def _remove_declaration(queue: Queue, tube: Tube) -> None:
-    owner = queue.declarations.pop(tube.name, "")
-    if owner:
-        queue.access.tube_counts[owner] -= 1
+    queue.declarations.discard(tube.name)
     tube.is_declared = False
-    queue.set_kept_by_pause(tube.name, None)
+    queue.kept_by_pause.discard(tube.name)
     tube_expiry.reset(queue, tube, is_temporary=False)
     queue.drop_if_unused(tube)
 

@@ -51,7 +51,7 @@ def sweep_after(queue: Queue, id: int) -> None:
         if unique_keys.has_expired_key(queue, job):
             unique_keys.free_unique_key(queue, job)
         if job.id not in queue.kept_errors:
-            queue.count_errors(job.id, "")
+            queue.kept_errors.recount(job.id, "")
         _convert_pin(queue, job)
     is_last = len(ids) < MAX_SWEPT_JOBS
     queue.space.swept_id = None if is_last else ids[-1]

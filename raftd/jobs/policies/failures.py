@@ -182,7 +182,7 @@ def store_error(queue: Queue, id: int, owner: str, error: str) -> None:
     if error:
         queue.clients.errors[id] = error[:MAX_ERROR_LENGTH]
     if queue.rules.has_budgets:
-        queue.count_errors(id, owner)
+        queue.kept_errors.recount(id, owner)
     elif error:
         old_limits.limit_errors(queue, id)
 

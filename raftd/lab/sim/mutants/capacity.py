@@ -20,6 +20,7 @@ from raftd.jobs.capacity import (
 from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.capacity.request_costs import Cost
+from raftd.jobs.containers.kept_errors import KeptErrors
 from raftd.jobs.state import Queue
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
@@ -60,7 +61,7 @@ def _tubes_of_values_have_no_budget(original: Any) -> Any:
     return lambda *arguments: None
 
 
-@mutant("errors have no budget", Queue, "count_errors")
+@mutant("errors have no budget", KeptErrors, "recount")
 def _errors_have_no_budget(original: Any) -> Any:
     return lambda *arguments: None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
 from typing import Any
 
@@ -18,7 +19,7 @@ from raftd.jobs.model.session import ConnectionSession as JobSession
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import overflow_and_dead_letters
 from raftd.jobs.sessions import connections
-from raftd.jobs.state import Queue
+from raftd.jobs.state import Queue, TubeClaims
 from raftd.lab.sim.clients.session import GENERATED_OPERATIONS
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
@@ -284,7 +285,7 @@ def _no_entry_proposed_for_remaining_work(original: Any) -> Any:
 )
 def _pause_removed_with_its_empty_tube(original: Any) -> Any:
     def drop_if_unused(self: Queue, tube: Tube) -> None:
-        kept, self.kept_by_pause = self.kept_by_pause, {}
+        kept, self.kept_by_pause = self.kept_by_pause, TubeClaims(Counter())
         original(self, tube)
         self.kept_by_pause = kept
 
