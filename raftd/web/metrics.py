@@ -146,7 +146,7 @@ class NodeCollector(Collector):
         yield _gauge("raftd_lost_jobs", text, len(node.repair.lost_ids))
         text = "Unix time at which this process last checked all of its files, or 0."
         yield _gauge("raftd_last_scrub_timestamp_seconds", text, round(node.scrub.completed_s or 0))
-        age_s = node.compaction.backup_age_s
+        age_s = node.compaction.backups.age_s
         backup_s = 0 if age_s is None else round(time.time() - age_s)
         text = "Unix time at which this process last sent a backup to its end, or 0."
         yield _gauge("raftd_last_backup_timestamp_seconds", text, backup_s)

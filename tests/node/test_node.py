@@ -20,7 +20,7 @@ from raftd.lab.sim.environment.disk import Disk
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits
 from raftd.node.gateway.batches import Gateway
 from raftd.node.node import POLL_TICKS
-from raftd.node.snapshots.compaction import MAX_DEFERRED_PURGES
+from raftd.node.snapshots.purge import MAX_DEFERRED_PURGES
 from raftd.raft.admin_results import DONE, AdminOutcome, AdminResult
 from raftd.raft.messages import (
     AddMember,

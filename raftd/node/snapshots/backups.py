@@ -1,10 +1,16 @@
-"""Snapshots retained for backups."""
+"""The snapshots from which clients download backups.
+
+A backup is an ordinary snapshot whose files are kept for as long as a client keeps reading them.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from math import inf
 
-from raftd.limits import Limits
+from raftd.node.snapshots.disk_space import DiskSpaceMonitor
+from raftd.node.state import NodeState
 from raftd.raft.messages import Snapshot
 
 #: Maximum number of snapshots that are kept for backups.
@@ -21,77 +27,114 @@ class Backups:
     `backup_ticks` after the previous snapshot. All waiting requests share the new snapshot.
     """
 
-    def __init__(self, limits: Limits) -> None:
-        self._limits = limits
+    def __init__(self, node: NodeState, space: DiskSpaceMonitor) -> None:
+        self._node = node
+        self._limits = node.config.limits
+        self._files = node.store.snapshots
+        self._space = space
         #: Callbacks waiting for a snapshot, each with the minimum index it needs.
         self._waiting: list[tuple[int, OnBackup]] = []
         #: The tick until which each snapshot is kept.
         self._kept: dict[Snapshot, int] = {}
         self._next_tick = 0
+        #: The time on the node's clock at which the last download completed, or None.
+        self._completed_s: float | None = None
 
     @property
     def snapshots(self) -> list[Snapshot]:
         """The snapshots that are kept for backups. Their files must not be removed."""
         return list(self._kept)
 
-    def expire(self, tick: float) -> bool:
-        """Release the snapshots whose retention ends by `tick`. Return whether there were any."""
+    @property
+    def age_s(self) -> float | None:
+        """Seconds since this process last served a complete backup, or None."""
+        now_s = self._node.environment.clock.seconds()
+        return None if self._completed_s is None else now_s - self._completed_s
+
+    def expire(self) -> bool:
+        """Release the snapshots whose retention has ended. Return whether there were any."""
+        # The log takes priority over backups for disk space.
+        tick = inf if self._space.is_low else self._node.raft.tick_count
         before = len(self._kept)
         self._kept = {held: until for held, until in self._kept.items() if until > tick}
         return len(self._kept) < before
 
-    def request(
-        self, index: int, newest: Snapshot | None, on_snapshot: OnBackup, tick: int
-    ) -> None:
-        """Call `on_snapshot` with a snapshot that contains entry `index`.
+    def request(self, index: int, done: OnBackup) -> None:
+        """Call `done` with a snapshot that contains entry `index`, or with the reason for failure.
 
-        `newest` is the newest existing snapshot, unless it is damaged.
+        The entry must have been applied.
         """
-        self._waiting.append((index, on_snapshot))
-        if newest is not None:
-            self._deliver(newest, tick)
+        if self._space.is_low:
+            done(
+                None,
+                "disk space is low on this node: free up space, use another node, or stop one and "
+                "run `raftd backup --directory`",
+            )
+        elif (newest := self._files.newest) is not None and newest.index >= index:
+            self._files.verify(newest, partial(self._node.run_guarded, self._wait, index, done))
+        else:
+            self._wait(index, done)
 
-    def is_due(self, tick: int) -> bool:
-        """Return whether a snapshot must be taken for waiting requests."""
-        return bool(self._waiting) and tick >= self._next_tick
+    def _wait(self, index: int, done: OnBackup) -> None:
+        self._waiting.append((index, done))
+        if (newest := self._files.newest) is not None and newest not in self._files.damaged:
+            self._deliver(newest)
 
-    def taken(self, snapshot: Snapshot | None, problem: str, tick: int) -> None:
+    @property
+    def is_due(self) -> bool:
+        """Whether a snapshot must be taken for waiting requests."""
+        return bool(self._waiting) and self._node.raft.tick_count >= self._next_tick
+
+    def taken(self, snapshot: Snapshot | None, problem: str) -> None:
         """Process a new snapshot, or the failure to take one.
 
         The snapshot may have been taken for another purpose.
         """
-        self._next_tick = tick + self._limits.backup_ticks
+        self._next_tick = self._node.raft.tick_count + self._limits.backup_ticks
         if snapshot is not None:
-            self._deliver(snapshot, tick)
+            self._deliver(snapshot)
             return
         waiting, self._waiting = self._waiting, []
         for _, on_snapshot in waiting:
             on_snapshot(None, problem)
 
-    def _deliver(self, snapshot: Snapshot, tick: int) -> None:
+    def _deliver(self, snapshot: Snapshot) -> None:
         callbacks = [on_snapshot for index, on_snapshot in self._waiting if index <= snapshot.index]
         self._waiting = [
             (index, on_snapshot) for index, on_snapshot in self._waiting if index > snapshot.index
         ]
         if callbacks:
-            self._keep(snapshot, tick)
+            self._keep(snapshot)
         for on_snapshot in callbacks:
             on_snapshot(snapshot, "")
 
-    def _keep(self, snapshot: Snapshot, tick: int) -> None:
+    def _keep(self, snapshot: Snapshot) -> None:
         # A snapshot with the same index has replaced a damaged one.
         self._kept = {
             old: until for old, until in self._kept.items() if old.index != snapshot.index
         }
-        self._kept[snapshot] = tick + self._limits.backup_hold_ticks
+        self._kept[snapshot] = self._node.raft.tick_count + self._limits.backup_hold_ticks
         self._kept = dict(list(self._kept.items())[-MAX_BACKUPS:])
 
-    def find(self, index: int, tick: int) -> Snapshot | None:
-        """Return the snapshot at entry `index`, or None if it has been released.
+    def read_chunk(
+        self, index: int, offset: int, done: Callable[[bytes], None], includes_damaged: bool = True
+    ) -> bool:
+        """Read a chunk of the snapshot at entry `index`, and extend the snapshot's retention.
 
-        A successful lookup extends the snapshot's retention.
+        Return False if the snapshot is no longer kept, or `offset` is beyond its end. The chunk is
+        empty after a temporary error, and for a damaged body file unless `includes_damaged`.
         """
         snapshot = next((held for held in self._kept if held.index == index), None)
-        if snapshot is not None:
-            self._keep(snapshot, tick)
-        return snapshot
+        if snapshot is None:
+            return False
+        self._keep(snapshot)
+        if not 0 <= offset < snapshot.size_bytes:
+            return False
+
+        def chunk_read(data: bytes) -> None:
+            if offset + len(data) == snapshot.size_bytes:
+                self._completed_s = self._node.environment.clock.seconds()
+            done(data)
+
+        self._files.fetch(snapshot, offset, chunk_read, includes_damaged)
+        return True

@@ -33,6 +33,9 @@ _COPIES = 3
 _LIMIT_STEP = 1 / 8
 #: Number of ticks between two calculations of the disk limit.
 _LIMIT_TICKS = 1_000 // TICK_MS
+#: Ticks between measurements of free disk space on an idle node (0.5 s). Writes also trigger a
+#: measurement.
+FREE_SPACE_TICKS = 50
 
 DISK_FULL = "the disk is full"
 TOO_SMALL_REMEDY = "free up or add disk space, or lower min_free_disk_bytes"
@@ -59,7 +62,20 @@ class DiskSpaceMonitor:
         self._restart_bytes = self._transfer_bytes = 0
         #: The space for the snapshot that is being written, or 0, and the log's limit meanwhile.
         self._taken_bytes = self._max_log_bytes = 0
-        self._limit_tick = 0
+        self._limit_tick = self._measure_tick = 0
+        self._is_measuring = False
+
+    def measure_if_due(self) -> bool:
+        """Start the periodic measurement of the free space if it is due. Return whether it is."""
+        tick = self._node.raft.tick_count
+        if tick < self._measure_tick or self._is_measuring:
+            return False
+        self._measure_tick, self._is_measuring = tick + FREE_SPACE_TICKS, True
+        self._node.store.measure_free_space(self._measured)
+        return True
+
+    def _measured(self) -> None:
+        self._is_measuring = False
 
     def update(self, next_snapshot_bytes: int, includes_snapshot: bool) -> None:
         """Update `is_low` and the room for the log.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.node.snapshots import compaction
+from raftd.node.snapshots import timing
 from tests.node.bodies.harness import (
     BODY_BYTES,
     damage,
@@ -18,7 +18,7 @@ from tests.node.bodies.harness import (
 
 @pytest.fixture
 def reclaims_often(monkeypatch):
-    monkeypatch.setattr(compaction, "RECLAIM_TICKS", 50)
+    monkeypatch.setattr(timing, "RECLAIM_TICKS", 50)
 
 
 @pytest.mark.usefixtures("reclaims_often")

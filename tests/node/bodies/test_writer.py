@@ -88,4 +88,4 @@ def test_snapshot_interval_grows_with_a_large_state(monkeypatch, state_bytes, in
     snapshots = cluster[1].store.snapshots
     monkeypatch.setattr(type(snapshots), "state_bytes", state_bytes << 20)
     snapshots.newest = compaction.Snapshot(1, 1, state_bytes << 20, 0)
-    assert cluster[1].compaction._interval_bytes == interval_bytes << 20
+    assert cluster[1].compaction._timing._interval_bytes == interval_bytes << 20

@@ -7,7 +7,7 @@ import pytest
 
 from raftd.lab.sim.cluster import SimCluster
 from raftd.limits import Limits
-from raftd.node.snapshots import idle
+from raftd.node.snapshots import timing
 from raftd.node.state import NodeState
 from raftd.raft.admin_results import DONE, AdminResult
 from raftd.raft.messages import EntryKind, InstallSnapshot, Snapshot, TransferLeadership
@@ -189,7 +189,7 @@ def used_bytes(cluster: SimCluster, node: int) -> int:
 @pytest.fixture
 def checks_often(monkeypatch):
     """Check every two seconds whether the node is idle."""
-    monkeypatch.setattr(idle, "IDLE_TICKS", 200)
+    monkeypatch.setattr(timing, "IDLE_TICKS", 200)
 
 
 @pytest.mark.usefixtures("checks_often")

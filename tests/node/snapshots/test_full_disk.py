@@ -38,8 +38,8 @@ BODY_SIZES = pytest.mark.parametrize("size", [SMALL, LARGE])
 @pytest.fixture(autouse=True)
 def reclaims_often(monkeypatch):
     """Shorten the waits between snapshots from ten seconds to one."""
-    monkeypatch.setattr("raftd.node.snapshots.compaction.RECLAIM_TICKS", 100)
-    monkeypatch.setattr("raftd.node.snapshots.compaction.SNAPSHOT_RETRY_TICKS", 100)
+    monkeypatch.setattr("raftd.node.snapshots.timing.RECLAIM_TICKS", 100)
+    monkeypatch.setattr("raftd.node.snapshots.timing.SNAPSHOT_RETRY_TICKS", 100)
 
 
 def start(count: int = 3, **settings) -> SimCluster:

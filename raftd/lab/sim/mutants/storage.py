@@ -14,6 +14,7 @@ from raftd.node.bodies.leader_check import LeaderCheck
 from raftd.node.snapshots.compaction import Compaction
 from raftd.node.snapshots.damaged_files import DamagedFiles
 from raftd.node.snapshots.disk_space import DiskSpaceMonitor
+from raftd.node.snapshots.timing import SnapshotTiming
 from raftd.raft.disk import Room
 from raftd.raft.follower import Follower
 from raftd.raft.leadership_transfer import Leadership
@@ -215,7 +216,7 @@ def _refused_entries_acknowledged(original: Any) -> Any:
     return has_room
 
 
-@mutant("no new snapshot for a full follower", Compaction, "_is_due_for_follower", seed=36)
+@mutant("no new snapshot for a full follower", SnapshotTiming, "_is_due_for_follower", seed=36)
 def _no_snapshot_for_follower(original: Any) -> Any:
     return property(lambda self: False)
 

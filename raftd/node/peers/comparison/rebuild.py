@@ -54,7 +54,7 @@ class Rebuild:
         self._node.note(text, is_warning=True)
         self._disconnect_clients()
         # If the snapshot fails, the previous one and the log are kept.
-        take_snapshot = partial(self._compaction.backup, index, lambda *_: self._keep())
+        take_snapshot = partial(self._compaction.backups.request, index, lambda *_: self._keep())
         node.store.update_identity(partial(node.run_guarded, take_snapshot), diverged_index=index)
 
     def poll(self) -> None:
@@ -87,4 +87,4 @@ class Rebuild:
         newest_index = raft.snapshot.index if raft.snapshot is not None else 0
         # The peer has reopened its gateway, so a later entry arrives in an idle cluster too.
         if diverged_index and newest_index <= diverged_index < self._node.machine.applied_index:
-            self._compaction.backup(diverged_index + 1, lambda *_: None)
+            self._compaction.backups.request(diverged_index + 1, lambda *_: None)
