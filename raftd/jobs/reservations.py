@@ -177,13 +177,9 @@ def detach(queue: Queue, session: ConnectionSession) -> None:
     if session.waiting:
         end_wait(queue, session)
     queue.steps += len(session.watched) * queue.costs.tube
-    queue.watches -= len(session.watched)
     session.used.using -= 1
     queue.drop_if_unused(session.used)
-    for tube in session.watched.values():
-        tube.watching -= 1
-        queue.drop_if_unused(tube)
-    tube_expiry.renew(queue, session.watched.values())
+    tube_expiry.stop_watching(queue, session.watched.values())
     session.watched = {}
     session.used = queue.default
     queue.closed.pop(session.id, None)

@@ -7,6 +7,7 @@ derived from them. Otherwise, a node that has restarted would diverge from its p
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
+from collections.abc import Collection
 
 from raftd.jobs.auth.users import Access
 from raftd.jobs.capacity import sizes
@@ -334,6 +335,12 @@ class Queue:
             tube = self.tubes[name] = Tube(name)
             self.tube_names.add(name)
         return tube
+
+    def watch(self, tubes: Collection[Tube]) -> None:
+        """Count one more watcher of each tube."""
+        self.watches += len(tubes)
+        for tube in tubes:
+            tube.watching += 1
 
     def drop_if_unused(self, tube: Tube) -> None:
         if tube.is_referenced or tube is self.default or tube.name not in self.tubes:

@@ -69,11 +69,7 @@ def admit_put(
 
 
 def admit(
-    queue: Queue,
-    payer: User | None,
-    cost: Cost,
-    is_started: bool,
-    run: list[int] | None = None,
+    queue: Queue, payer: User | None, cost: Cost, is_started: bool, run: list[int] | None = None
 ) -> Rejection | None:
     """Charge a request and make room for it in its tubes, or else return its rejection.
 

@@ -36,7 +36,10 @@ def end_entry(queue: Queue, size_before_bytes: int, large_before_bytes: int) -> 
         or queue.values.unconverted
         or queue.policies.finished.releasing
     )
-    while has_upkeep and removals and _remove_next_outdated(queue):
+    while has_upkeep and removals:
+        step_ms = queue.now_ms - queue.now_ms % _EXPIRY_STEP_MS
+        if not (remove_next_outdated(queue, step_ms) or abandoned_sets.abandon_next_idle(queue)):
+            break
         removals -= 1
     memory_estimate.measure(queue)
     if has_upkeep and (queue.sets.dropped or budgets.find_excess(queue)):
@@ -70,8 +73,11 @@ def find_next_due_ms(queue: Queue) -> int | None:
     return min([*times_ms, value[0]] if value else times_ms, default=None)
 
 
-def _remove_next_outdated(queue: Queue) -> bool:
-    """Remove, release, convert or abandon one item that is due. Return whether there was one."""
+def remove_next_outdated(queue: Queue, until_ms: int) -> bool:
+    """Remove, release or convert one item that is due. Return whether there was one.
+
+    Keys and results are due if they have expired by the log time `until_ms`.
+    """
     if framework_results.expire_next(queue):
         return True
     finished = queue.policies.finished
@@ -80,10 +86,5 @@ def _remove_next_outdated(queue: Queue) -> bool:
     elif finished.releasing:
         finished.release_next()
     else:
-        step_ms = queue.now_ms - queue.now_ms % _EXPIRY_STEP_MS
-        return (
-            queue.keys.remove_expired(step_ms)
-            or finished.remove_expired(step_ms)
-            or abandoned_sets.abandon_next_idle(queue)
-        )
+        return queue.keys.remove_expired(until_ms) or finished.remove_expired(until_ms)
     return True

@@ -10,12 +10,7 @@ from msgspec.structs import replace
 from raftd.jobs import placement
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.capacity import (
-    admission,
-    framework_results,
-    released_clients,
-    request_costs,
-)
+from raftd.jobs.capacity import admission, framework_results, released_clients, request_costs
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.handlers import parent_closing, unique_puts, values

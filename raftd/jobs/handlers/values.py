@@ -3,12 +3,7 @@
 from __future__ import annotations
 
 from raftd.jobs.auth import permissions
-from raftd.jobs.capacity import (
-    admission,
-    framework_results,
-    released_clients,
-    request_costs,
-)
+from raftd.jobs.capacity import admission, framework_results, released_clients, request_costs
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.handlers import unique_puts
 from raftd.jobs.levels import old_requests

@@ -9,9 +9,13 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from math import inf
 
-from raftd.jobs.capacity import eviction, framework_results, memory_and_disk_limits, memory_estimate
+from raftd.jobs.capacity import (
+    eviction,
+    memory_and_disk_limits,
+    memory_estimate,
+    upkeep,
+)
 from raftd.jobs.capacity.kept_data import Holding, Pool
-from raftd.jobs.levels import upgrade_sweep
 from raftd.jobs.levels.old_limits import WORK_SHARE
 from raftd.jobs.state import Queue
 
@@ -22,7 +26,7 @@ _MAX_KEPT_DIVISOR, _MIN_KEPT_DIVISOR = 2, 8
 def end_entry(queue: Queue, kept_before_bytes: int) -> None:
     """End an entry, at whose start the keys and unpinned results used `kept_before_bytes`."""
     removals = eviction.MAX_REMOVALS
-    while removals and _remove_next_outdated(queue):
+    while removals and upkeep.remove_next_outdated(queue, queue.now_ms):
         removals -= 1
     memory_estimate.measure(queue)
     memory_and_disk_limits.update(queue, WORK_SHARE)
@@ -41,19 +45,6 @@ def find_next_due_ms(queue: Queue) -> int | None:
         return queue.now_ms
     first = queue.values.expiring.min()
     return first[0] if first is not None else None
-
-
-def _remove_next_outdated(queue: Queue) -> bool:
-    if framework_results.expire_next(queue):
-        return True
-    now_ms, finished = queue.now_ms, queue.policies.finished
-    if queue.values.unconverted:
-        upgrade_sweep.convert_next_value(queue)
-    elif finished.releasing:
-        finished.release_next()
-    else:
-        return queue.keys.remove_expired(now_ms) or finished.remove_expired(now_ms)
-    return True
 
 
 def _find_share(queue: Queue) -> float:

@@ -6,10 +6,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import Protocol
 
-from raftd.jobs.model.job import (
-    Job,
-    SessionKey,
-)
+from raftd.jobs.model.job import Job, SessionKey
 
 #: For each job of a run, the session that has put it, or None for a schedule.
 RunSessions = Sequence[SessionKey | None]

@@ -58,11 +58,7 @@ def backoff_ms(policy: Policy, job: int, attempts: int) -> int:
 
 
 def job_failed(
-    queue: Queue,
-    job: Job,
-    delay_ms: int,
-    event: JobEventKind,
-    session: SessionKey | None,
+    queue: Queue, job: Job, delay_ms: int, event: JobEventKind, session: SessionKey | None
 ) -> None:
     """Requeue `job` after a failed attempt, or dead-letter it if that was the last attempt.
 
@@ -96,11 +92,7 @@ def last_attempt_failed(
 
 
 def requeue(
-    queue: Queue,
-    job: Job,
-    delay_ms: int,
-    event: JobEventKind,
-    session: SessionKey | None,
+    queue: Queue, job: Job, delay_ms: int, event: JobEventKind, session: SessionKey | None
 ) -> None:
     """Return `job` to its tube, or expire it if its time to live elapsed while it was reserved.
 

@@ -6,7 +6,7 @@ is rescheduled when it fires (`tube_operations.lease_timed_out`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.tube import Lease, Tube
@@ -43,3 +43,12 @@ def set_timer(queue: Queue, tube: Tube, due_ms: int) -> None:
     tube.lease.timer_ms = due_ms
     if due_ms:
         queue.timers.add((due_ms, Kind.UNUSED, tube.name))
+
+
+def stop_watching(queue: Queue, tubes: Collection[Tube]) -> None:
+    """Undo `Queue.watch`. A tube that is now unused is removed, or begins to expire."""
+    queue.watches -= len(tubes)
+    for tube in tubes:
+        tube.watching -= 1
+        queue.drop_if_unused(tube)
+    renew(queue, tubes)

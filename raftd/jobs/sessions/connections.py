@@ -68,8 +68,7 @@ def watch(queue: Queue, session: ConnectionSession, watch: c.Watch) -> r.Watchin
         tube = session.watched[watch.tube] = queue.tube(watch.tube)
         if session.permitted_tubes is not None:
             session.permitted_tubes[1].append(tube)  # permission was already checked
-        tube.watching += 1
-        queue.watches += 1
+        queue.watch([tube])
     return r.Watching(len(session.watched))
 
 
@@ -80,10 +79,7 @@ def ignore(queue: Queue, session: ConnectionSession, ignore: c.Ignore) -> r.Watc
             return r.NotIgnored()
         del session.watched[ignore.tube]
         session.permitted_tubes = None
-        tube.watching -= 1
-        queue.watches -= 1
-        tube_expiry.renew(queue, [tube])
-        queue.drop_if_unused(tube)
+        tube_expiry.stop_watching(queue, [tube])
     return r.Watching(len(session.watched))
 
 
@@ -120,13 +116,8 @@ def wait_for_job(queue: Queue, session: ConnectionSession, operation: o.Reserve)
     session.watched = {name: queue.tube(name) for name in operation.tubes}
     session.permitted_tubes = None
     queue.charge_to_batch(len(previous) * queue.costs.tube)
-    queue.watches += len(session.watched) - len(previous)
-    for tube in session.watched.values():
-        tube.watching += 1
-    for tube in previous.values():
-        tube.watching -= 1
-        queue.drop_if_unused(tube)
-    tube_expiry.renew(queue, previous.values())
+    queue.watch(session.watched.values())
+    tube_expiry.stop_watching(queue, previous.values())
     return reserve(queue, session, c.Reserve(session.key[1], operation.timeout_ms))
 
 

@@ -89,9 +89,7 @@ def add_wait(queue: Queue, wait: Wait) -> None:
     """Add `wait` to its session, and count its tubes as watched."""
     wait.session.waits[wait.request_id] = wait
     wait.session.watching += len(wait.tubes)
-    queue.watches += len(wait.tubes)
-    for tube in wait.tubes:
-        tube.watching += 1
+    queue.watch(wait.tubes)
 
 
 def close_wait(queue: Queue, wait: Wait) -> None:
@@ -103,11 +101,7 @@ def close_wait(queue: Queue, wait: Wait) -> None:
     if wait.until_ms:
         queue.timers.remove((wait.until_ms, Kind.CLIENT_WAIT, wait.id))
     session.watching -= len(wait.tubes)
-    queue.watches -= len(wait.tubes)
-    for tube in wait.tubes:
-        tube.watching -= 1
-        queue.drop_if_unused(tube)
-    tube_expiry.renew(queue, wait.tubes)
+    tube_expiry.stop_watching(queue, wait.tubes)
 
 
 def end_reserve(queue: Queue, wait: Wait, reply: r.Jobs | r.NotAuthorized) -> None:

@@ -28,10 +28,7 @@ from raftd.schema.commands import (
     Settings,
     encode_payload,
 )
-from raftd.schema.levels import (
-    FEATURE_LEVEL,
-    downgrade,
-)
+from raftd.schema.levels import FEATURE_LEVEL, downgrade
 
 #: While disk space is low, started work may add this fraction of the reserved space to the queue.
 #: The data is written up to three times: to the log, to a body file and to its rewritten copy.
