@@ -22,8 +22,7 @@ Read the files in this order:
 1. `environment.py`, `config.py` and `state.py`: a node's arguments and components.
 2. `node.py` and `ticks.py`: the loop and its clock.
 3. `gateway/`, `leader/` and `replica.py`: a command's path into the log and back to its client.
-4. `linearizable_reads.py`, `admin.py` and `request_numbers.py`: requests that are not client
-   commands.
+4. `linearizable_reads.py` and `admin.py`: requests that are not client commands.
 5. `snapshots/`, `bodies/`, `peers/`, `auto_membership/`, `wall_clock.py` and `monitoring/`, in any
    order.
 """

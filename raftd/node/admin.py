@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftd.errors import NotLeader
-from raftd.node.request_numbers import generate_request_numbers
+from raftd.node.environment import generate_request_numbers
 from raftd.raft.admin_results import DONE, AdminOutcome, AdminRefused, AdminResult
 from raftd.raft.core import Raft
 from raftd.raft.membership import add_learner, promote, remove

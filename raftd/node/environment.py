@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import count
 from random import Random
 from typing import NamedTuple, Protocol
 
@@ -71,3 +72,13 @@ class Observer(Protocol):
 
     def gateway_timed_out(self, node: int, incarnation: int) -> None:
         """Called when this leader closes the sessions of an unresponsive node."""
+
+
+def generate_request_numbers(incarnation: int, used: int = 0) -> Iterator[int]:
+    """Yield the 63-bit numbers that match the replies of peers to requests, after `used` others.
+
+    A late reply to an earlier process must not match a request of this process. The upper half is
+    therefore the incarnation, and the lower half wraps around instead of overflowing into it.
+    """
+    upper = (incarnation % (1 << 31)) << 32
+    return (upper + number % (1 << 32) for number in count(used + 1))

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from raftd.jobs.machine import StateMachine
 from raftd.node.bodies.held_replies import HeldReplies
+from raftd.node.environment import generate_request_numbers
 from raftd.node.gateway.ordered_channel import Read
-from raftd.node.request_numbers import generate_request_numbers
 from raftd.node.state import NodeState
 from raftd.raft.ready import ReadState
 

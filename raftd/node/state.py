@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 
-from raftd.common.histogram import Histogram
 from raftd.common.note import Note
 from raftd.errors import CorruptionError
 from raftd.jobs.capacity.memory_estimate import estimate_bytes
@@ -200,16 +199,6 @@ class NodeState(ABC):
         }
 
     @property
-    def log_bytes(self) -> int:
-        """The size of the log on disk."""
-        return self.store.log_bytes
-
-    @property
-    def write_s(self) -> Histogram:
-        """Duration of writes to the log, in seconds."""
-        return self.store.write_s
-
-    @property
     def memory_bytes(self) -> int:
         """The estimated memory that the replicated state uses on this node."""
         return estimate_bytes(self.machine)
@@ -218,8 +207,3 @@ class NodeState(ABC):
     def is_diverged(self) -> bool:
         """Whether this node applies no entries until it is rebuilt, and so serves no clients."""
         return self.raft.diverged_index > 0
-
-    @property
-    def free_bytes(self) -> int:
-        """The free disk space in bytes."""
-        return self.store.free_bytes

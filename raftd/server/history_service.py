@@ -92,7 +92,7 @@ class HistoryService(MultiService):
         interval_s = max(SAVE_INTERVAL_S, size_bytes / _MAX_BYTES_PER_S)
         is_due = self._clock.seconds() >= self._saved_s + interval_s and not self._saving.locked
         # The file must not take space that jobs need.
-        if is_due and node.free_bytes - size_bytes >= node.config.min_free_disk_bytes:
+        if is_due and node.store.free_bytes - size_bytes >= node.config.min_free_disk_bytes:
             self._saved_s = self._clock.seconds()
             self._saving.run(self._save, is_final=False)
 

@@ -124,8 +124,8 @@ class NodeCollector(Collector):
     def _storage(self) -> Iterable[Metric]:
         node, raft = self._node, self._node.raft
         text = "Disk sync latency: time to write a batch to the log and sync it."
-        yield _histogram("raftd_fsync_seconds", text, node.write_s)
-        yield _gauge("raftd_log_bytes", "Size of the log.", node.log_bytes)
+        yield _histogram("raftd_fsync_seconds", text, node.store.write_s)
+        yield _gauge("raftd_log_bytes", "Size of the log.", node.store.log_bytes)
         yield _counter("raftd_turns", "Node loop iterations.", node.iterations)
         snapshot = raft.snapshot
         text = "Size of the newest snapshot, including its body files."
@@ -151,7 +151,7 @@ class NodeCollector(Collector):
         text = "Unix time at which this process last sent a backup to its end, or 0."
         yield _gauge("raftd_last_backup_timestamp_seconds", text, backup_s)
         text = "Free disk space in the data directory."
-        yield _gauge("raftd_disk_free_bytes", text, node.free_bytes)
+        yield _gauge("raftd_disk_free_bytes", text, node.store.free_bytes)
         text = "1 if the free disk space is below the limit."
         yield _gauge("raftd_disk_low", text, raft.is_low_on_disk)
         overload = node.overload

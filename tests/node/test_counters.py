@@ -7,7 +7,7 @@ from itertools import islice
 import pytest
 from msgspec.structs import replace
 
-from raftd.node.request_numbers import generate_request_numbers
+from raftd.node.environment import generate_request_numbers
 from raftd.raft.admin_results import DONE
 from raftd.raft.messages import TransferLeadership
 from raftd.storage.vote import VoteFile

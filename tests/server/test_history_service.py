@@ -32,8 +32,8 @@ class Process(Queue):
     def __init__(self, directory: Path, now_s: int) -> None:
         super().__init__()
         self.machine.now_ms = now_s * 1_000
-        self.clock, self.job_events, self.free_bytes = Clock(), self.events, 1 << 40
-        self.store = SimpleNamespace(directory=str(directory))
+        self.clock, self.job_events = Clock(), self.events
+        self.store = SimpleNamespace(directory=str(directory), free_bytes=1 << 40)
         self.config = SimpleNamespace(min_free_disk_bytes=1 << 20)
         self.service = HistoryService(self, self.clock, ImmediateWorker())
         self.service.startService()
@@ -91,7 +91,7 @@ def test_full_disk_keeps_the_last_file(tmp_path, monkeypatch):
 
 def test_node_that_is_low_on_disk_saves_only_at_shutdown(tmp_path):
     process = Process(tmp_path, 6_000)
-    process.free_bytes = process.config.min_free_disk_bytes
+    process.store.free_bytes = process.config.min_free_disk_bytes
     process.clock.advance(SAVE_INTERVAL_S)
     assert os.listdir(tmp_path) == []
     process.service.stopService()

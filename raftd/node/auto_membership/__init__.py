@@ -7,6 +7,5 @@ This package performs no I/O. Its objects are polled periodically, and reach oth
 through an interface that `raftd/server/membership/` and the simulator implement.
 
 Read `join_requests.py` for that interface, then `newcomer.py` and `id_assignment.py` for the two
-sides of the exchange. `scale_down.py` removes members whose machines no longer exist, and
-`changes.py` executes and audits the changes.
+sides of the exchange. `scale_down.py` removes members whose machines no longer exist.
 """

@@ -1,4 +1,8 @@
-"""Assignment of ids to joining nodes, and detection of this node's removal."""
+"""A member's side of automatic membership: it assigns ids, and finds out if it was removed.
+
+A node without data must never vote under an id that was used before, so the leader removes the
+slot's previous member, and adds the newcomer under a new id.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ from collections.abc import Callable
 
 from raftd.common.addresses import SLOTS
 from raftd.common.note import Note
-from raftd.node.auto_membership.changes import change_membership
+from raftd.node.admin import OnResult, describe_admin_request
 from raftd.node.auto_membership.join_requests import (
     Replies,
     SlotConfig,
@@ -15,15 +19,19 @@ from raftd.node.auto_membership.join_requests import (
     request_all,
 )
 from raftd.node.node import Node
-from raftd.raft.admin_results import AdminResult
+from raftd.raft.admin_results import AdminOutcome, AdminResult
 from raftd.raft.core import Raft
-from raftd.raft.messages import AddMember, Configuration, RemoveMember
+from raftd.raft.messages import AddMember, AdminRequest, Configuration, RemoveMember
 from raftd.raft.quorum import has_majority
+from raftd.schema.commands import LogIn, Operate
+from raftd.schema.users import Login
 from raftd.wire.join import Admitted, Declined, JoinReply, JoinRequest, Removed
 from raftd.wire.peer import Refusal, RefusalCode
 
 #: Seconds between calls to `SlotManager.poll`.
 POLL_S = 2.0
+#: The login shown in the audit log. No user can have this name, because it contains a space.
+_LOGIN = Login("node", "automatic membership")
 
 #: Called once with the reply to a join request.
 OnReply = Callable[[JoinReply], None]
@@ -47,6 +55,24 @@ def supersedes_predecessors(raft: Raft) -> bool:
     """
     is_stored = 0 < raft.membership.index <= min(raft.log.commit_index, raft.log.durable_index)
     return is_stored and raft.node in raft.voters
+
+
+def change_membership(node: Node, request: AdminRequest, on_result: OnResult) -> None:
+    """Execute a request, and record it in the audit log unless the cluster refuses it.
+
+    Refused requests are retried indefinitely, so recording them would flood the audit log.
+    """
+
+    def finished(result: AdminResult) -> None:
+        if node.supports_users and (result.is_done or result.outcome is AdminOutcome.UNKNOWN):
+            session = node.open_session(lambda: None)
+            record = Operate(session.number, *describe_admin_request(request))
+            session.submit(LogIn(session.number, _LOGIN), lambda reply, index: None)
+            session.submit(record, lambda reply, index: session.close())
+            node.wake()
+        on_result(result)
+
+    node.administer(request, finished)
 
 
 class SlotManager:

@@ -10,7 +10,7 @@ from functools import partial
 
 from raftd.common.addresses import SLOTS
 from raftd.common.note import Note
-from raftd.node.auto_membership.changes import change_membership
+from raftd.node.auto_membership.id_assignment import change_membership
 from raftd.node.auto_membership.join_requests import Lookup, SlotConfig, SlotNetwork
 from raftd.node.node import Node
 from raftd.raft.admin_results import AdminResult

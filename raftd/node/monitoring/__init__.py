@@ -3,11 +3,9 @@
 This data is local and bounded. It is not replicated, and it never affects the queue.
 
 For jobs, read `job_events.py` first. It passes each event to `job_observer.py`, which records it in
-`job_counts.py`, `recent_errors.py` and `ended_jobs.py`. Every five seconds, `history.py` moves the
-counts into `series.py` for the whole queue, and into `tube_history.py` and `figures.py` for each
-tube.
+`job_counts.py` and `recent_errors.py`. Every five seconds, `history.py` moves the counts into
+`series.py` for the whole queue, and into `tube_history.py` and `figures.py` for each tube.
 
 `overload.py` computes the restrictions for lack of memory or disk space. The other modules are
-independent: `catch_up.py`, `readiness.py`, `peer_status.py`, `member_events.py`, `evictions.py`
-and `settings_drift.py`.
+independent: `catch_up.py`, `readiness.py`, `peer_status.py` and `operator_events.py`.
 """

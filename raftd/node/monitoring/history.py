@@ -17,9 +17,15 @@ from msgspec.structs import replace
 
 from raftd.common.histogram import Histogram
 from raftd.jobs.machine import StateMachine
-from raftd.node.monitoring.ended_jobs import HEAD_BYTES, MAX_ENDED_JOBS, EndedJob, to_ended
 from raftd.node.monitoring.figures import HistoryPoint, JobTally, combine, count_buckets
-from raftd.node.monitoring.job_counts import TubeChanges, sum_changes
+from raftd.node.monitoring.job_counts import (
+    HEAD_BYTES,
+    MAX_ENDED_JOBS,
+    EndedJob,
+    TubeChanges,
+    sum_changes,
+    to_ended,
+)
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.node.monitoring.losses import Losses, RecentRefusals
 from raftd.node.monitoring.recent_errors import ErrorKind

@@ -23,15 +23,16 @@ from raftd.jobs.state import MeasurementListener
 from raftd.jobs.tracking.departures import Departure
 from raftd.jobs.tracking.error_kinds import find_last_error
 from raftd.limits import MAX_FAILED_ATTEMPT_LENGTH
-from raftd.node.monitoring.ended_jobs import (
+from raftd.node.monitoring.figures import BOUNDS_MS
+from raftd.node.monitoring.job_counts import (
     HEAD_BYTES,
     MAX_ENDED_JOBS,
     EndedJob,
     Outcome,
+    Outcomes,
+    TubeChanges,
     find_task,
 )
-from raftd.node.monitoring.figures import BOUNDS_MS
-from raftd.node.monitoring.job_counts import Outcomes, TubeChanges
 from raftd.node.monitoring.losses import RecentLosses
 from raftd.node.monitoring.recent_errors import RecentErrors
 from raftd.schema.operations import AttemptReport

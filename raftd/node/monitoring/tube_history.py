@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from msgspec import Raw, Struct, field, msgpack
 
-from raftd.node.monitoring.ended_jobs import MAX_ENDED_JOBS, DoneJob, EndedJob, to_ended
 from raftd.node.monitoring.figures import HistoryPoint, JobTally
+from raftd.node.monitoring.job_counts import MAX_ENDED_JOBS, DoneJob, EndedJob, to_ended
 from raftd.node.monitoring.recent_errors import RECENT_MINUTES
 
 #: The samples per step of each resolution: 5 seconds, 1 and 10 minutes, 1 and 12 hours.

@@ -6,8 +6,8 @@ from typing import Annotated, get_args
 
 from msgspec import Meta, Struct
 
-from raftd.node.monitoring.ended_jobs import Outcome
 from raftd.node.monitoring.history import TubeSeries
+from raftd.node.monitoring.job_counts import Outcome
 from raftd.node.monitoring.series import FIELDS, Span
 from raftd.schema.users import Right
 from raftd.server.native.reads import describe_errors

@@ -13,8 +13,7 @@ import pytest
 
 from raftd.limits import MAX_ERROR_LENGTH, MAX_TRACEBACK_LENGTH
 from raftd.node.monitoring import history as limits
-from raftd.node.monitoring.ended_jobs import EndedJob
-from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES, TubeChanges
+from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES, EndedJob, TubeChanges
 from raftd.node.monitoring.recent_errors import MAX_KINDS
 from raftd.node.monitoring.tube_history import PackedTube
 from raftd.server.context import ServerContext
