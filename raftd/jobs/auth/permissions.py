@@ -7,7 +7,7 @@ log, on all nodes. Jobs are invisible to a session that has no permissions on th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.session import AnySession, ConnectionSession
@@ -23,6 +23,7 @@ Refusal = r.NotAuthorized | r.NotFound
 Check = Callable[[Queue, Any, Any], Refusal | None]
 #: A right, and the tube on which it is required.
 Need = tuple[Right, str]
+_Command = TypeVar("_Command")
 
 _PUT, _WORK, _RESERVED = Right.PUT, Right.WORK, JobState.RESERVED  # avoids slow enum lookups
 
@@ -123,19 +124,19 @@ def _require(queue: Queue, session: AnySession, *required: Need) -> r.NotAuthori
     return None
 
 
-def require_user(queue: Queue, session: AnySession, command: Any) -> None:
+def require_user(queue: Queue, session: AnySession, command: object) -> None:
     """Require only authentication, for commands that are session-local or do their own checks."""
 
 
-class Requirement:
+class Requirement(Generic[_Command]):
     """A check of the rights that `find` derives from a command alone."""
 
     __slots__ = ("find",)
 
-    def __init__(self, find: Callable[[Any], Iterable[Need]]) -> None:
+    def __init__(self, find: Callable[[_Command], Iterable[Need]]) -> None:
         self.find = find
 
-    def __call__(self, queue: Queue, session: AnySession, command: Any) -> Refusal | None:
+    def __call__(self, queue: Queue, session: AnySession, command: _Command) -> Refusal | None:
         return _require(queue, session, *self.find(command))
 
 
@@ -169,7 +170,7 @@ def require_use(queue: Queue, session: ConnectionSession, use: c.Use) -> Refusal
 
 
 @Requirement
-def require_operator(command: Any) -> Iterable[Need]:
+def require_operator(command: c.Operate | c.ChangeAccess | o.EndWorker) -> Iterable[Need]:
     return [(Right.OPERATE, ALL_TUBES)]
 
 

@@ -11,16 +11,18 @@ that are only on disk. The space on disk is at most their sum. The budgets also 
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from raftd.jobs.capacity import sizes
-from raftd.jobs.containers.sorted_pages import SortedPages
+from raftd.jobs.containers.sorted_pages import Ordered, SortedPages
+
+_Tube = TypeVar("_Tube")
 
 Kind = Literal["key", "result", "value", "set", "traceback", "error"]
 KINDS: tuple[Kind, ...] = ("key", "result", "value", "set", "traceback", "error")
 
 
-def count_in_tube(counts: dict[Any, int], tube: object, change: int) -> int:
+def count_in_tube(counts: dict[_Tube, int], tube: _Tube, change: int) -> int:
     """Add 1 or -1 to the items in a tube, and return the change in the cost of the tubes."""
     before = counts.pop(tube, 0)
     if after := before + change:
@@ -67,7 +69,13 @@ class Kept:
         return self.keys, self.sets, self.errors, self.results
 
     def add(
-        self, pool: Pool, owner: str, index: str, item: Any, size_bytes: int, large_bytes: int = 0
+        self,
+        pool: Pool,
+        owner: str,
+        index: str,
+        item: Ordered,
+        size_bytes: int,
+        large_bytes: int = 0,
     ) -> None:
         """Add `item` to the owner's `index`, which is usually named after the item's kind."""
         holding = pool.holdings.get(owner)
@@ -77,7 +85,13 @@ class Kept:
         self._count(pool, holding, size_bytes, large_bytes)
 
     def remove(
-        self, pool: Pool, owner: str, index: str, item: Any, size_bytes: int, large_bytes: int = 0
+        self,
+        pool: Pool,
+        owner: str,
+        index: str,
+        item: Ordered,
+        size_bytes: int,
+        large_bytes: int = 0,
     ) -> None:
         holding = pool.holdings[owner]
         holding.items[index].remove(item)

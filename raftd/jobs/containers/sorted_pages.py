@@ -24,15 +24,17 @@ _SMALL_PAGE = PAGE_ITEMS // 4
 _NONE: list[Any] = []
 
 
-class _Ordered(Protocol):
+class Ordered(Protocol):
+    """An item that can be sorted. Its type decides what it can be compared with."""
+
     def __lt__(self, other: Any, /) -> bool: ...
 
     def __le__(self, other: Any, /) -> bool: ...
 
 
 #: Types of the items, which must be distinct, and of their keys.
-T = TypeVar("T", bound=_Ordered)
-K = TypeVar("K", bound=_Ordered)
+T = TypeVar("T", bound=Ordered)
+K = TypeVar("K", bound=Ordered)
 
 
 class SortedPages(Generic[T]):
@@ -79,7 +81,7 @@ class SortedPages(Generic[T]):
             index -= len(page)
         raise IndexError(index)
 
-    def from_item(self, item: _Ordered, key: Callable[[T], Any] | None = None) -> Iterator[T]:
+    def from_item(self, item: Ordered, key: Callable[[T], Ordered] | None = None) -> Iterator[T]:
         """Yield the items that are not less than `item`, in order. `key` is as in `bisect`.
 
         The collection must not change during the iteration.
@@ -90,7 +92,7 @@ class SortedPages(Generic[T]):
             yield from islice(page, bisect_left(page, item, key=key), None)
             yield from chain.from_iterable(islice(self._pages, page_index + 1, None))
 
-    def before(self, item: _Ordered, key: Callable[[T], Any] | None = None) -> T | None:
+    def before(self, item: Ordered, key: Callable[[T], Ordered] | None = None) -> T | None:
         """Return the greatest item that is less than `item`, or None. `key` is as in `bisect`."""
         page_index = bisect_left(self._lasts, item, key=key)
         if page_index < len(self._pages):

@@ -6,11 +6,11 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Any, Protocol
+from typing import Protocol
 
 from msgspec import Struct
 
-from raftd.jobs.containers.sorted_pages import KeysOfPages, MergedPages, SortedPages
+from raftd.jobs.containers.sorted_pages import KeysOfPages, MergedPages, Ordered, SortedPages
 from raftd.jobs.model.group_data import Place, TubeGroups
 from raftd.schema.policy import Policy
 
@@ -20,15 +20,11 @@ JobIndex = SortedPages[tuple[int, int]]
 ReadableIndex = JobIndex | KeysOfPages[tuple[int, int]] | MergedPages[tuple[int, int]]
 
 
-class ReadyJob(Protocol):
+class ReadyJob(Ordered, Protocol):
     """The fields of a `Job` by which its tube sorts it."""
 
     pri: int
     id: int
-
-    def __lt__(self, other: Any, /) -> bool: ...
-
-    def __le__(self, other: Any, /) -> bool: ...
 
 
 PRI_AND_ID: Callable[[ReadyJob], tuple[int, int]] = attrgetter("pri", "id")

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, MutableMapping
-from typing import Any
+from typing import Any, TypeVar
 
 from raftd.jobs.model.group_data import TubeGroups
 from raftd.jobs.state import Queue
 
 #: Maximum number of objects that one step frees.
 _FREED_PER_STEP = 64
+
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
 
 
 def clear_in_steps(queue: Queue) -> Iterator[None]:
@@ -30,7 +33,8 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
         for tube in tubes:
             tube.waiters.clear()
             retries = (tube.retries.ready, tube.retries.line) if tube.retries else ()
-            for jobs in (tube.ungrouped, tube.delayed, tube.buried, *retries):
+            yield from tube.ungrouped.clear_in_steps()
+            for jobs in (tube.delayed, tube.buried, *retries):
                 yield from jobs.clear_in_steps()
             if tube.groups is not None:
                 yield from _clear_groups(tube.groups)
@@ -77,7 +81,7 @@ def _clear_groups(groups: TubeGroups) -> Iterator[None]:
     yield from groups.ready.clear_in_steps()
 
 
-def _pop_in_steps(table: MutableMapping[Any, Any]) -> Iterator[list[Any]]:
+def _pop_in_steps(table: MutableMapping[_Key, _Value]) -> Iterator[list[_Value]]:
     """Remove all items, yielding the removed values in batches."""
     while table:
         yield [table.popitem()[1] for _ in range(min(_FREED_PER_STEP, len(table)))]

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import force_setattr
 
@@ -23,6 +23,7 @@ from raftd.schema import replies as r
 from raftd.schema.commands import SetAside
 from raftd.wire.client import JobInfo, JobsFound
 
+_Reply = TypeVar("_Reply")
 _JOB_LISTS = (r.Jobs, JobsFound)
 
 
@@ -56,7 +57,7 @@ class HeldReplies:
         self._gateway = node.gateway
         self._copies = copies
 
-    def deliver(self, channel: CommandQueue, reply: object, send: Callable[[Any], None]) -> None:
+    def deliver(self, channel: CommandQueue, reply: _Reply, send: Callable[[_Reply], None]) -> None:
         """Insert the missing bodies into `reply`, and pass it to `send` after all earlier replies.
 
         If a body has no intact copy, a `JobInfo` is marked, and a `Job` keeps its `StoredBody`.
