@@ -116,8 +116,8 @@ class Policies:
 class TubeClaims(dict[str, str]):
     """Tubes that are kept even while they are empty, and the users toward whose quota they count.
 
-    A user is an `Access.identity`, or "" if the tube counts for nobody. Change the table only with
-    `add` and `discard`, which keep `counts` equal to the number of each user's tubes.
+    A user is an `Access.identity`, or "" if the tube counts for no quota. Change the table only
+    with `add` and `discard`, which keep `counts` equal to the number of each user's tubes.
     """
 
     def __init__(self, counts: Counter[str]) -> None:

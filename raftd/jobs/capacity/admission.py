@@ -1,4 +1,7 @@
-"""The admission of all requests that add data: size, memory, disk space, quota and room."""
+"""The checks of size, memory, disk space, quota and room for each request that adds data.
+
+Every such request must pass through `admit`. Otherwise, a client could use it to exceed a limit.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 No request is rejected because results, errors or idempotency keys need space. They are stored
 first, and this module then restores the budgets. An entry removes a bounded number of items, but
-always enough to offset what it has added. The leader appends further entries for the rest.
+always enough to offset its own additions. The leader appends further entries for the rest.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ _NONE: list[Any] = []
 
 
 class Ordered(Protocol):
-    """An item that can be sorted. Its type decides what it can be compared with."""
+    """An item that can be sorted among items of its own type."""
 
     def __lt__(self, other: Any, /) -> bool: ...
 

@@ -5,5 +5,5 @@ unless the request has to wait for a job.
 
 Start with `operation_table.py`, which maps each request to its handler and permission.
 `request_deduplication.py` ensures that a client session's request is applied only once. The other
-modules have the handlers; read `puts.py`, `put_runs.py` and `job_operations.py` first.
+modules have the handlers; read `puts.py`, `job_operations.py` and `time_to_run.py` first.
 """

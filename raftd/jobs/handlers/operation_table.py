@@ -97,11 +97,9 @@ _delete_each = _for_each_job(jobs.delete)
 
 
 def _delete(queue: Queue, session: AnySession, delete: o.Delete) -> r.Reply | None:
-    if not delete.result or queue.rules.has_budgets:
-        return _delete_each(queue, session, delete)
-    return old_requests.admit_results(queue, session, delete) or _delete_each(
-        queue, session, delete
-    )
+    needs_space = delete.result and not queue.rules.has_budgets
+    rejection = old_requests.admit_results(queue, session, delete) if needs_space else None
+    return rejection or _delete_each(queue, session, delete)
 
 
 #: Translations from connection commands to operations.

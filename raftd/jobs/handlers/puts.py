@@ -1,4 +1,7 @@
-"""Operations that create jobs. See also `unique_puts.py`, `values.py` and `successors.py`."""
+"""Operations that create jobs. See also `unique_puts.py`, `values.py` and `successors.py`.
+
+A put is admitted before it adds any job, so it adds either all its jobs or none.
+"""
 
 from __future__ import annotations
 

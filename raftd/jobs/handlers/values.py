@@ -1,4 +1,7 @@
-"""Operations that store the values of the frameworks (`capacity/framework_results.py`)."""
+"""The operation with which a framework stores a *value*, such as the result of a task.
+
+A value has a key, and is never reserved. `capacity/framework_results.py` stores and expires it.
+"""
 
 from __future__ import annotations
 

@@ -85,7 +85,7 @@ def trim_keys(keys: IdempotencyKeys, now_ms: int) -> None:
             return
 
 
-def add_result(queue: Queue, id: int, job: FinishedJob) -> None:
+def store_result(queue: Queue, id: int, job: FinishedJob) -> None:
     """Store a result, which has neither an owner nor a parent."""
     max_bytes = _MAX_RESULTS_BYTES if queue.rules.has_large_results else _MAX_SMALL_RESULTS_BYTES
     queue.policies.finished.add(id, job._replace(owner="", parent=0))

@@ -1,7 +1,7 @@
 """The rules that depend on the cluster's feature level (CONTRIBUTING.md: Feature levels).
 
-All rules are true at the newest level. To learn what the queue does today, read `queue.rules.NAME`
-as `True`, and skip the other branch.
+All rules are true at the newest level. To follow today's behavior, read `queue.rules.NAME` as
+`True`, and skip the other branch.
 """
 
 from __future__ import annotations

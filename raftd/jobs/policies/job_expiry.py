@@ -1,4 +1,4 @@
-"""The expiry of a job whose time to live has elapsed."""
+"""The removal or dead-lettering of a job whose time to live has elapsed (`records.py`)."""
 
 from __future__ import annotations
 

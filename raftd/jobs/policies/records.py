@@ -1,4 +1,7 @@
-"""Per-job policy records: attempts, time to live, and the state of dead jobs."""
+"""The data that policies keep for a job: its attempts, its time to live, and why it has died.
+
+Most jobs need none of it, so it is a `PolicyRecord` in a side table instead of a part of `Job`.
+"""
 
 from __future__ import annotations
 

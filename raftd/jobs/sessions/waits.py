@@ -1,4 +1,8 @@
-"""Client session waits (reserves and subscriptions) and the tubes' wait queues."""
+"""The *waits* of client sessions: blocked reserves and subscriptions.
+
+A wait is among the `waiters` of its tubes only while its client can receive a job. It is
+*suspended* while the connection is lost, so that no job is reserved for an absent worker.
+"""
 
 from __future__ import annotations
 

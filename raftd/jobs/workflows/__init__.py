@@ -1,4 +1,4 @@
-"""Groups, turns, and jobs that wait for other jobs (docs/workflows.md). Since feature level 8.
+"""Groups, turns, and jobs that wait for other jobs (docs/workflows.md).
 
 Their counters and indexes change in the same entry as the job, and are stored in separate
 tables, so they add nothing to the size of other jobs.
