@@ -81,7 +81,7 @@ def test_original_node_continues_when_its_clone_is_shut_down(tmp_path):
         clone = cluster.spawn("clone", "raftd serve --config clone.yaml --node 3 --data clone")
         try:
             cluster.wait_for_log("clone", "rolled back or cloned")
-            quote(ROLLED_BACK, "Shut down a clone.")
+            quote(ROLLED_BACK, "If the node is a clone, shut it down.")
         finally:
             clone.kill()
             clone.wait()
