@@ -337,11 +337,11 @@ def test_all_cited_rules_and_invariants_are_documented(letter, numbers):
 
 def test_each_invariant_has_a_checker():
     checked = set()
-    for path, ranges in re.findall(
-        r"^\| `(raftd/lab/sim/\S+)` \| (.*) \|$", RULES_PAGE, re.MULTILINE
-    ):
-        assert (ROOT / path).exists(), path
-        for first, last in re.findall(r"I(\d+)(?:–I(\d+))?", ranges):
+    simulator = ROOT / "raftd/lab/sim"
+    index = (simulator / "checks/__init__.py").read_text()
+    for path, ranges in re.findall(r"^- `(\S+)`: (.*)$", index, re.MULTILINE):
+        assert (simulator / path).exists(), path
+        for first, last in re.findall(r"I(\d+)(?:-I(\d+))?", ranges):
             checked.update(range(int(first), int(last or first) + 1))
     assert sorted(checked) == INVARIANTS
 
