@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
+import signal
+import subprocess
+import sys
 from pathlib import Path
 
+import pytest
 import yaml
 
 from raftd import config as configuration
 from raftd.client.tls import parse_tls_files
 from tests.paths import ROOT
+from tests.work.harness import list_children
 
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 COMPOSE = yaml.safe_load((ROOT / "conf/compose.yaml").read_text())
@@ -87,3 +94,15 @@ def test_compose_file_creates_certificates_before_it_starts_nodes():
         "/tls/operator.pem",
         "/tls/operator.key",
     )
+
+
+def test_first_process_of_a_container_stops_while_it_starts(tmp_path):
+    isolated = ["unshare", "--map-root-user", "--pid", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*isolated, "true"]).returncode:
+        pytest.skip("needs permission to create user and PID namespaces")
+    os.mkfifo(config := tmp_path / "raftd.yaml")
+    command = [*isolated, sys.executable, "-m", "raftd", "serve", "--config", config]
+    with subprocess.Popen(command) as parent, config.open("w"):  # the node is reading the file
+        (node,) = list_children(parent.pid)
+        os.kill(node, signal.SIGTERM)
+        assert parent.wait(20) == 128 + signal.SIGTERM
