@@ -108,6 +108,8 @@ def wait_until_safe(
         try:
             own, members = _announce(cluster, address, checks.intent)
         except NodeNotListening:
+            if address not in cluster.addresses:  # it could be mistyped
+                raise
             return f"safe to stop: no node is running at {format_address(*address)}"
         if len(members.configuration.states) < _MIN_NODES and not _will_grow(cluster):
             raise CommandRefused(f"a cluster of fewer than {_MIN_NODES} nodes cannot spare a node")

@@ -163,13 +163,19 @@ def user_apply(file: str, prune: bool, dry_run: bool, force: bool, cluster: Clus
     of existing users. If it is interrupted, run it again.
     """
     wanted = user_file.read_users(file)
-    plan = user_file.plan_changes(wanted, request_users(cluster, ""), prune)
+    existing = request_users(cluster, "")
+    if not (existing or dry_run or (cluster.tls and cluster.tls.certificate)):
+        raise CommandRefused("the cluster has no users: run `raftd init` first")
+    plan = user_file.plan_changes(wanted, existing, prune)
     for name, changes in plan.items():
         for start in range(0, 0 if dry_run else len(changes), MAX_CHANGES_PER_OPERATION):
             change_access(cluster, *changes[start : start + MAX_CHANGES_PER_OPERATION], force=force)
         click.echo("\n  ".join([f"{name}:", *map(_describe_change, changes)]))
         if isinstance(changes[0], RemoveUser) and not dry_run:
             _warn_of_certificate(cluster, name)
+    pruned = user_file.plan_changes(wanted, existing, True)
+    if kept := [name for name, changes in pruned.items() if changes != plan.get(name)]:
+        warn(f"only --prune removes what the file omits for these users: {', '.join(kept)}")
     if dry_run and plan:
         raise SystemExit(2)
 

@@ -126,6 +126,7 @@ def test_command_returns_when_the_third_node_is_back(tmp_path):
         assert "specify the client listener" in run("member", "wait-safe", "--url", "a,b").stderr
         cluster.kill(3)
         assert "no node is running" in wait_safe(3).stdout
+        assert wait_safe(1, f"127.0.0.1:{cluster.addresses[3]['client']}").returncode == 1
         refused = wait_safe(1, "--wait", "0")
         assert (refused.returncode, refused.stderr.endswith("not ready: 3\n")) == (1, True)
         command = [*RAFTD, "member", "wait-safe", "--url", cluster.url(1), "--wait", "60"]
