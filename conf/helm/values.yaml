@@ -21,8 +21,8 @@ storage:
   # The default is the cluster's default storage class.
   className: ""
 
-# The applications. Each gets the Secret RELEASE-user-NAME, and has the fields of
-# `raftd user apply`:
+# The applications. Each has the fields of `raftd user apply`, and gets a Secret such as
+# raftd-user-shop, or jobs-raftd-user-shop in the release `jobs`:
 #   - {name: shop, role: celery}
 #   - {name: mailer, role: worker, tubes: ["mail*"], quota: {connections: 50}}
 users: []

@@ -5,19 +5,27 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-import textwrap
+
+import yaml
 
 from tests.paths import ROOT
 
 CHART = ROOT / "conf/helm"
 _HEADER = "# Generated from the Helm chart.\n"
-#: The base leaves the namespace and the hash of the configuration to kustomize, and the number of
-#: pods to `kubectl scale`. A StatefulSet cannot change its selector, which has only one label.
+#: The base leaves the namespace to kustomize, and the number of pods to `kubectl scale`.
+#: A StatefulSet cannot change its selector, which has only one label.
 _OMITTED = re.compile(
-    r"(?m)^ *(# Source|namespace|replicas|annotations|imagePullPolicy|helm\.sh/chart|"
+    r"(?m)^ *(# Source|namespace|replicas|imagePullPolicy|helm\.sh/chart|"
     r"app\.kubernetes\.io/(instance|component|managed-by)):.*\n"
 )
-_TLS_VOLUME = re.compile(r"(?s)projected:.*?\n(?=  volumeClaimTemplates)")
+#: In the base, kustomize generates a ConfigMap for each version of the configuration.
+_VOLUMES = """\
+      volumes:
+        - name: config
+          configMap: {name: raftd}
+        - name: tls
+          secret: {secretName: raftd-tls, defaultMode: 0440}
+"""
 
 
 def helm(*arguments, values):
@@ -37,10 +45,11 @@ def generate_base():
 
     names = ("disruption-budget.yaml", "services.yaml", "statefulset.yaml")
     files = {name: render(name) for name in names}
-    files["raftd.yaml"] = textwrap.dedent(render("config.yaml").partition("raftd.yaml: |\n")[2])
     text = re.sub("image: raftd:.*", "image: raftd", files["statefulset.yaml"])
-    volume = "secret: {secretName: raftd-tls, defaultMode: 0440}\n"
-    files["statefulset.yaml"] = _TLS_VOLUME.sub(volume, text)
+    metadata = yaml.safe_load(text)["spec"]["template"]["metadata"]
+    files["raftd.yaml"] = metadata["annotations"]["raftd/config"] + "\n"
+    text = re.sub(r"(?s)      annotations:\n.*?\n(?=    spec:)", "", text)
+    files["statefulset.yaml"] = re.sub(r"(?s)      volumes:\n.*(?=  volumeClaim)", _VOLUMES, text)
     return {name: _HEADER + text for name, text in files.items()}
 
 

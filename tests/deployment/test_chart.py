@@ -13,10 +13,11 @@ import raftd
 from raftd.cli.main import main
 from raftd.cli.security.roles import ROLES
 from raftd.cli.security.user_file import read_users
-from raftd.config import check
+from raftd.config import Config, check
 from raftd.limits import LIMITS
 from raftd.pki.uris import node_uri, user_uri
 from raftd.server.runtime.available_memory import scale_buffers
+from raftd.wire.policy_document import PolicyDocument
 from tests.deployment.chart import CHART, generate_base, helm
 from tests.paths import ROOT
 
@@ -48,7 +49,8 @@ def render(*options, **values):
 
 
 def read_config(resources):
-    return check(yaml.safe_load(resources["ConfigMap", "jobs-raftd"]["data"]["raftd.yaml"]))
+    pod = resources["StatefulSet", "jobs-raftd"]["spec"]["template"]
+    return check(yaml.safe_load(pod["metadata"]["annotations"]["raftd/config"]))
 
 
 def find_pods(value):
@@ -77,12 +79,21 @@ def test_base_is_generated_from_the_chart():
         assert found == text, "run `python -m tests.deployment.chart`"
 
 
-def test_chart_and_base_have_the_version_and_roles_of_raftd():
+def test_chart_and_base_have_the_version_of_raftd():
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     (image,) = yaml.safe_load((ROOT / "conf/kubernetes/kustomization.yaml").read_text())["images"]
     assert chart["version"] == chart["appVersion"] == image["newTag"] == raftd.__version__
     assert f"/raftd:{raftd.__version__}\n" in (ROOT / "docs/kubernetes.md").read_text()
+
+
+def test_schema_has_the_roles_policy_fields_and_settings_of_raftd(everything):
     schema = json.loads((CHART / "values.schema.json").read_text())
+    policy, settings = (schema["properties"][name] for name in ("policies", "config"))
+    fields = policy["additionalProperties"]["propertyNames"]["enum"]
+    assert fields == list(PolicyDocument.__struct_fields__)
+    text = everything["ConfigMap", "jobs-raftd-setup"]["data"]["raftd.yaml"]
+    others = {*yaml.safe_load(text), "insecure"}
+    assert {*settings["propertyNames"]["enum"], *others} == set(Config.__struct_fields__)
     assert schema["definitions"]["role"]["enum"] == list(ROLES)
 
 
@@ -162,7 +173,9 @@ def test_only_a_change_of_the_nodes_restarts_them():
         ({"replica": 5}, "replica"),
         ({"memory": "2G"}, "memory"),
         ({"memory": "512Mi"}, "at least 640Mi"),
-        ({"config": {"tls": None, "insecure": True}}, "insecure"),
+        ({"config": {"insecure": True}}, "insecure"),
+        ({"config": {"max_job_sise": 1}}, "max_job_sise"),
+        ({"policies": {"mail": {"max_attemps": 1}}}, "max_attemps"),
         ({"users": [{"name": "Shop"}]}, "name"),
         ({"users": [{"name": "shop", "role": "chef"}]}, "role"),
         ({"users": [{"name": "operator"}]}, "already in use"),

@@ -74,6 +74,10 @@ class Release:
         yield
         assert not before & set(self._list_pods("uid").values())
 
+    def _wait_for_hook(self, pod):
+        status = f"kubectl exec {pod} -- raftd status {CONFIG}"
+        wait_until(lambda: "is waiting to stop" in self.namespace.try_run(status).stdout, pod, 30)
+
     def _with_a_pod_down(self, update):
         """Start an update, which deletes raftd-2 first, while another pod cannot be scheduled."""
         pod, machine = self._choose_pod(("raftd-0", "raftd-1"))
@@ -83,8 +87,7 @@ class Release:
             try:
                 wait_until(lambda: self._list_pods("deletionTimestamp")["raftd-2"], "a deletion")
                 time.sleep(20)  # a pod that did not wait would stop the queue for this time
-                status = self.namespace.try_run(f"kubectl exec raftd-2 -- raftd status {CONFIG}")
-                assert "is waiting to stop" in status.stdout, status
+                self._wait_for_hook("raftd-2")
             finally:
                 self.run(f"kubectl uncordon {machine}")
             running.result()
@@ -107,10 +110,15 @@ class Release:
         self._with_a_pod_down(self.restart)
 
     def roll_back(self):
-        """Upgrade to an image that does not exist."""
-        self.run("helm upgrade raftd ./chart --values values.yaml --set image.tag=missing")
-        wait_until(lambda: "ImagePull" in self.run("kubectl get pods"), "a pod cannot start")
+        """Upgrade to a setting with which no node can start. The other pods must not notice it."""
+        self.run("helm upgrade raftd ./chart --values values.yaml --set config.heartbeat_ms=1")
+        wait_until(lambda: "CrashLoop" in self.run("kubectl get pod raftd-2"), "a pod cannot start")
+        self.run("kubectl annotate pod raftd-1 --overwrite touched=$RANDOM")  # updates its volumes
+        time.sleep(5)  # for the kubelet, which gives no signal
+        self.run("kubectl delete pod raftd-1 --wait=false")
+        self._wait_for_hook("raftd-1")
         self.follow("Roll back")
+        wait_until(lambda: not any(self._list_pods("deletionTimestamp").values()), "raftd-1 stops")
 
     def delete_two_pods(self):
         self.run("kubectl delete pod raftd-1 raftd-2")

@@ -28,11 +28,12 @@ from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 SETUP = Path("/setup")
 TLS = Path("/tls")
-CONFIG = "/etc/raftd/raftd.yaml"
 #: The directory at which applications mount their Secret.
 CREDENTIALS = "/run/secrets/raftd"
 CLIENT_PORT = 11301
 REVOKE = "raftd/revoke"
+#: The exit status of a dry run that has found changes.
+HAS_CHANGES = 2
 #: Seconds to wait for a ready node. The Job then retries.
 START_TIMEOUT_S = 600
 
@@ -117,12 +118,12 @@ class Secret:
 def raftd(*arguments: object, is_quiet: bool = False) -> None:
     """Run a command, and exit if it fails."""
     result = subprocess.run(["raftd", *map(str, arguments)], capture_output=is_quiet, text=True)
-    if result.returncode:
+    if result.returncode and not (result.returncode == HAS_CHANGES and "--dry-run" in arguments):
         sys.exit(result.stderr or result.returncode)
 
 
 def raftd_tls(*arguments: object) -> None:
-    raftd("tls", *arguments, "--config", CONFIG, "--directory", TLS, is_quiet=True)
+    raftd("tls", *arguments, "--config", SETUP / "raftd.yaml", "--directory", TLS, is_quiet=True)
 
 
 def format_url(release: Release, ca: object, certificate: object, key: object) -> str:
@@ -161,13 +162,16 @@ def apply_values(release: Release) -> None:
     """Apply the users and policies. A node's certificate can also create the first user."""
     url = format_url(release, TLS / "ca.pem", TLS / "node-1.pem", TLS / "node-1.key")
     options = ["--url", url, "--timeout", "60", *["--prune"] * release.prunes]
-    raftd("user", "apply", SETUP / "users.json", *options)
-    policies = SETUP / "policies.json"
-    if release.prunes and not json.loads(policies.read_text()):
-        policies = TLS / "policies.json"
-        policies.write_text('{"default": null}')  # the command rejects an empty file
-    if json.loads(policies.read_text()):
-        raftd("tube", "apply", policies, *options)
+    files = {"user": SETUP / "users.json"}
+    if json.loads((SETUP / "policies.json").read_text()):
+        files["tube"] = SETUP / "policies.json"
+    elif release.prunes:
+        files["tube"] = TLS / "policies.json"
+        files["tube"].write_text('{"default": null}')  # the command rejects an empty file
+    if "tube" in files:  # an invalid policy must not leave the users changed
+        raftd("tube", "apply", files["tube"], "--dry-run", *options, is_quiet=True)
+    for kind, file in files.items():
+        raftd(kind, "apply", file, *options)
 
 
 def main(is_setup: bool) -> None:

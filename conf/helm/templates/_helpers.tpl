@@ -78,12 +78,17 @@ labels:
   {{- with $.Values.podLabels }}{{ toYaml . | nindent 2 }}{{ end }}
 {{- $annotations := deepCopy $.Values.podAnnotations }}
 {{- if eq (last .) "node" }}
-{{- $_ := set $annotations "checksum/config" (include "raftd.config" $ | sha256sum) }}
+{{- /*
+The configuration is part of the pod, so a running pod keeps its own. The preStop hook would fail
+with the file of a later revision if that had a mistake or an unknown key.
+*/}}
+{{- $_ := set $annotations "raftd/config" (include "raftd.config" $) }}
 {{- else if eq (last .) "test" }}
 {{- $_ := set $annotations "helm.sh/hook" "test" }}
 {{- end }}
 {{- with $annotations }}
-annotations: {{ toJson . }}
+annotations:
+  {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 

@@ -25,13 +25,10 @@ template:
         {{- include "raftd.smallResources" $ | nindent 8 }}
         volumeMounts:
           - {name: setup, mountPath: /setup, readOnly: true}
-          - {name: config, mountPath: /etc/raftd, readOnly: true}
           - {name: tls, mountPath: /tls}
     volumes:
       - name: setup
         configMap: {name: {{ $name }}-setup}
-      - name: config
-        configMap: {name: {{ $name }}}
       - name: tls
         emptyDir: {medium: Memory, sizeLimit: 16Mi}
 {{- end -}}
@@ -43,6 +40,8 @@ metadata:
 data:
   setup.py: |
     {{- .Files.Get "files/setup.py" | trim | nindent 4 }}
+  raftd.yaml: |
+    {{- include "raftd.config" . | nindent 4 }}
   release.json: |
     {
       "name": {{ toJson $name }},

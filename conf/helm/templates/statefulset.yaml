@@ -90,7 +90,9 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
       volumes:
         - name: config
-          configMap: {name: {{ $name }}}
+          downwardAPI:
+            items:
+              - {path: raftd.yaml, fieldRef: {fieldPath: "metadata.annotations['raftd/config']"}}
         - name: tls
           projected:
             defaultMode: 288  # 0440
