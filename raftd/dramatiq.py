@@ -28,6 +28,7 @@ from raftd.client.brokers.follow_ups import (
     report_unpublished,
     set_attempt,
 )
+from raftd.client.brokers.put_batch import batch_puts, find_batch
 from raftd.client.brokers.reports import (
     AttemptReport,
     ReportedOutcome,
@@ -51,7 +52,7 @@ from raftd.client.calls.arguments import traceback as format_traceback
 from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS, describe_error
 
 with check_imports("dramatiq"):
-    from dramatiq import Actor, Broker, Consumer, Message, MessageProxy, Middleware
+    from dramatiq import Actor, Broker, Consumer, Message, MessageProxy, Middleware, group
     from dramatiq.errors import (
         ConnectionClosed,
         DecodeError,
@@ -68,6 +69,9 @@ _JOIN_INTERVAL_S = 0.05
 #: The options of actors and messages that apply to their jobs. Dramatiq's own `time_limit` does
 #: not: at the limit, both Dramatiq and the cluster would retry the message.
 _JOB_OPTIONS = {"broker_priority", "broker_group", "broker_headers", "broker_time_limit"}
+
+# Dramatiq has no hooks for the start and the end of a group. Other brokers ignore the batch.
+group.run = batch_puts()(group.run)
 
 
 @contextmanager
@@ -186,17 +190,19 @@ class RaftdBroker(Broker):
             key = backend.build_message_key(message)
             results = AwaitedResults(backend.url, backend.namespace, [key])
         is_retry = bool(message.options.get("retries"))
-        with mark_retry(is_retry), request_notices(self.client, results):
-            id = publish(
-                self.client,
-                message.queue_name,
-                message.encode(),
-                delay=max(delay or 0, 0) / 1000,
-                ttr=TASK_TTR_S,
-                key=str(uuid4()),
-                **self._find_job_options(message),
-            )
-        return id or 0
+        client, tube, body = self.client, message.queue_name, message.encode()
+        options = self._find_job_options(message)
+        options.update(delay=max(delay or 0, 0) / 1000, ttr=TASK_TTR_S, key=str(uuid4()))
+
+        def put() -> int:
+            with _convert_errors(), mark_retry(is_retry), request_notices(client, results):
+                return publish(client, tube, body, **options) or 0
+
+        if is_retry or (batch := find_batch()) is None:
+            return put()
+        with request_notices(client, results):
+            batch.add(client, tube, body, put, **options)
+        return 0
 
     def _find_result_backend(self, message: Message) -> RaftdResultBackend | None:
         """Return the backend for the result of a message, or None unless raftd stores one."""

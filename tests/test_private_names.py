@@ -75,6 +75,7 @@ USED = [
         "celery.result:AsyncResult",
         ("_cache", "_maybe_reraise_parent_error"),
     ),
+    ("raftd.celery.groups", "celery.canvas:group", ("_apply_tasks",)),
     ("raftd.celery.settings", "celery.app:defaults", ("_TO_OLD_KEY",)),
     ("raftd.celery.pools", "celery.concurrency.asynpool:AsynPool", ("_cache",)),
     ("raftd.celery.pools", "billiard.pool:ApplyResult", ("_write_to",)),

@@ -21,6 +21,7 @@ Read the files in this order:
 11. `expiry.py`: skips the prefetched tasks whose time to live has elapsed.
 12. `invalid.py`: buries the messages that a worker cannot read.
 13. `settings.py`: applies the recommended settings, and warns of settings that can lose tasks.
+14. `groups.py`: sends the tasks of a group without waiting for each commit.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from importlib import import_module
 from raftd.client.brokers.versions import check_imports
 
 with check_imports("celery"):
+    import_module("raftd.celery.groups")
     import_module("raftd.celery.signals")
     from raftd.celery.settings import configure
 

@@ -22,7 +22,7 @@ from raftd.client.brokers.batches import Steps, run_steps
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, name_action, persist
 from raftd.client.brokers.kombu_errors import as_operational_errors
-from raftd.client.brokers.pipeline import close_pipeline, open_pipeline
+from raftd.client.brokers.put_batch import flush_batch
 from raftd.client.brokers.result_links import AwaitedResults, Ending, next_task, to_members_key
 from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.support import celery_worker_created, check_ttl, shared_client
@@ -264,6 +264,7 @@ class RaftdBackend(KeyValueStoreBackend):
         return self._persist(read)
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> Meta:
+        flush_batch()  # a generator must not wait for a task of its group that was rejected
         if (meta := read_ahead.take_state(task_id)) is not None:
             return meta
         return self._add_endings({task_id: super().get_task_meta(task_id, cache)})[task_id]
@@ -309,6 +310,7 @@ class RaftdBackend(KeyValueStoreBackend):
         Raises ResultGone if a result was evicted. Without `max_iterations`, `interval` only
         determines how often `on_interval` is called.
         """
+        flush_batch()
         if max_iterations:
             arguments = timeout, interval, no_ack, on_message, on_interval, max_iterations
             yield from super().get_many(list(task_ids), *arguments, READY_STATES)
@@ -396,14 +398,12 @@ class RaftdBackend(KeyValueStoreBackend):
         if any(isinstance(result, GroupResult) for result in results):
             header = self.encode(self.app.GroupResult(group_id, results).as_tuple())
             self._persist(partial(self._chord(group_id).set_header, ensure_bytes(header)))
-        task_ids = [member.id for member in endings.flatten(results)]
-        links.set(to_members_key(key), list(map(self._to_key, task_ids)))
-        open_pipeline(group_id, task_ids)
+        links.set(to_members_key(key), [self._to_key(each.id) for each in endings.flatten(results)])
 
     @as_operational_errors()
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the size of a header. Celery calls this just before it sends the last member."""
-        close_pipeline(group_id)
+        flush_batch()
         self._persist(partial(self._chord(group_id).set_size, chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:

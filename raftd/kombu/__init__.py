@@ -11,9 +11,10 @@ Read the files in this order:
 
 1. `names.py` and `messages.py`: the conversion to tubes and jobs.
 2. `channel.py`: publishing, consuming and declaring.
-3. `bindings.py`: the lookup of an exchange's bindings.
-4. `routes.py`: the declarations that a publisher repeats in a new session.
-5. `transport.py`: the connection, and the wait for messages.
+3. `batch.py`: the messages of `Producer.batch`.
+4. `bindings.py`: the lookup of an exchange's bindings.
+5. `routes.py`: the declarations that a publisher repeats in a new session.
+6. `transport.py`: the connection, and the wait for messages.
 """
 
 from __future__ import annotations

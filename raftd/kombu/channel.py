@@ -30,7 +30,7 @@ from raftd.client import (
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import current_attempt, mark_retry, persist, publish
 from raftd.client.brokers.kombu_errors import as_operational_errors
-from raftd.client.brokers.pipeline import find_pipeline
+from raftd.client.brokers.put_batch import PutBatch, find_batch
 from raftd.client.brokers.reports import STARTED, AttemptReport, delete_reported
 from raftd.client.brokers.result_links import next_task, request_notices
 from raftd.client.brokers.store_names import to_key_prefix
@@ -43,6 +43,7 @@ from raftd.client.brokers.support import (
     event_exchanges,
 )
 from raftd.client.calls.rights import ReadRights
+from raftd.kombu.batch import PublishBatch
 from raftd.kombu.bindings import read_bindings, warn_of_hidden_bindings
 from raftd.kombu.messages import (
     encode_message,
@@ -149,9 +150,17 @@ class Channel(virtual.Channel):
 
     # -- publish ------------------------------------------------------------------------------
 
+    def create_publish_batch(self, max_size: int) -> PublishBatch:
+        return PublishBatch(self, max_size)
+
     @as_operational_errors()
     def basic_publish(
-        self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any
+        self,
+        message: dict[str, Any],
+        exchange: str,
+        routing_key: str,
+        batch: PutBatch | None = None,
+        **options: Any,
     ) -> None:
         if exchange in event_exchanges and self._client.last_error:
             return  # monitoring events must not block the worker while no node is reachable
@@ -169,7 +178,8 @@ class Channel(virtual.Channel):
         level = self._get_message_priority(message)
         body = encode_message(message)
         client = self._bounded(options.get("timeout"))
-        queues = persist(client, partial(self._route, exchange, routing_key, is_event(message)))
+        route = partial(self._route, client, exchange, routing_key, is_event(message))
+        queues = persist(client, route)
         tubes = sorted({to_tube(queue or "") for queue in queues})
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
         job_options = find_job_options(message, level, self.reverse_priority)
@@ -183,6 +193,7 @@ class Channel(virtual.Channel):
         def to_key(tube: str) -> str:
             return prefix + blake2b(f"{key} {tube}".encode(), digest_size=16).hexdigest()
 
+        @as_operational_errors()
         def put(tubes: list[str], suffix: str = "") -> int | None:
             tube, *copy_to = tubes
             put_key = to_key(tube + suffix)
@@ -190,30 +201,30 @@ class Channel(virtual.Channel):
                 id = publish(client, tube, body, copy_to=copy_to, key=put_key, **job_options)
             if self._find_outdated(exchange):
                 # The put may have reached a restored cluster, which skipped the missing queues.
-                created = persist(client, partial(self._declare_again, exchange))
+                created = persist(client, partial(self._declare_again, client, exchange))
                 if id is None:
                     return put(tubes, suffix)
                 if skipped := [tube for tube in tubes if tube in created]:
                     put(skipped, f"{suffix} again")
             return id
 
-        pipeline, headers = find_pipeline(), message["headers"]
-        if len(tubes) == 1 and pipeline is not None and pipeline.expects(headers):
-            repeat, put_key = partial(put, tubes), to_key(tubes[0])
+        batch = find_batch() or batch  # a group that is sent within a batch flushes its own
+        if batch is not None and len(tubes) == 1 and not is_retry:
+            repeat = partial(put, tubes)
             with request_notices(client, results):
-                pipeline.publish(
-                    client, headers["id"], tubes[0], body, repeat, key=put_key, **job_options
-                )
+                batch.add(client, tubes[0], body, repeat, key=to_key(tubes[0]), **job_options)
             return
         for start in range(0, len(tubes), step):
             id = put(tubes[start : start + step])
             if id and len(tubes) == 1 and is_retry and (attempt := current_attempt.get()):
                 attempt.retry_id = id
 
-    def _route(self, exchange: str, routing_key: str, is_optional: bool) -> list[str | None]:
+    def _route(
+        self, client: Client, exchange: str, routing_key: str, is_optional: bool
+    ) -> list[str | None]:
         """Return the queues that receive a message."""
         while True:
-            self._declare_again(exchange)
+            self._declare_again(client, exchange)
             queues = self._find_queues(exchange, routing_key, is_optional)
             if not self._find_outdated(exchange):  # the lookup can start a new session
                 return queues
@@ -242,12 +253,12 @@ class Channel(virtual.Channel):
     def _find_outdated(self, exchange: str) -> list[Route]:
         return self._transport.routes.find_outdated(exchange, self._client, self._transport.session)
 
-    def _declare_again(self, exchange: str) -> set[str]:
+    def _declare_again(self, client: Client, exchange: str) -> set[str]:
         """Declare the outdated tubes of an exchange, and return the tubes that were missing."""
         created = set()
         for route in self._find_outdated(exchange):
             session = self._transport.session
-            if self._declare(route.tube, route.lifetime):
+            if self._declare(client, route.tube, route.lifetime):
                 created.add(route.tube)
             route.sessions[self._client] = session
         return created
@@ -448,20 +459,22 @@ class Channel(virtual.Channel):
             lifetime, ttl_s = Lifetime(False, expires_s), None
         previous = self.connection.lifetimes.get(queue, Lifetime())
         self.connection.lifetimes[queue] = lifetime  # `_tube` depends on it
-        is_new = self._declare(self.find_tube(queue), lifetime, ttl_s)
+        is_new = self._declare(self._bounded(), self.find_tube(queue), lifetime, ttl_s)
         self.connection.lifetimes[queue] = lifetime._replace(session=self._transport.session)
         if is_new or previous.session != self._transport.session:
             self.state.queue_bindings_delete(queue)  # otherwise, kombu would not bind it again
         if is_exclusive and is_new:  # an existing queue may be in use
             self._exclusive.add(queue)
 
-    def _declare(self, tube: str, lifetime: Lifetime, ttl_s: float | None = None) -> bool:
+    def _declare(
+        self, client: Client, tube: str, lifetime: Lifetime, ttl_s: float | None = None
+    ) -> bool:
         """Declare a tube, and return whether it is new. An existing policy takes precedence."""
-        is_new = self._bounded().declare(tube, temporary=lifetime.is_temporary)
+        is_new = client.declare(tube, temporary=lifetime.is_temporary)
         if is_new and (lifetime.expires_s or ttl_s):
             policy = {"expires_s": lifetime.expires_s or 1, "ttl_s": ttl_s}
             with suppress(Conflict):
-                self._bounded().set_policy(tube, policy, version=0)
+                client.set_policy(tube, policy, version=0)
         return is_new
 
     def _undeclare(self, tube: str) -> None:
@@ -481,7 +494,7 @@ class Channel(virtual.Channel):
         # Consumers do not renew a binding's lease, so the session must keep the binding alive.
         lifetime = Lifetime(True) if is_temporary else Lifetime(bool(expires_s), expires_s)
         tube = binding_tube(exchange, routing_key, self._own_name(queue))
-        persist(self._client, partial(self._declare, tube, lifetime))
+        persist(self._client, partial(self._declare, self._bounded(), tube, lifetime))
         if not is_temporary:
             routes, kind = self._transport.routes, self.typeof(exchange).type
             if declared := self.connection.lifetimes.get(queue):

@@ -61,7 +61,9 @@ class Transport(virtual.Transport):
     can_parse_url = True
     driver_type = driver_name = "raftd"
     implements = virtual.Transport.implements.extend(
-        asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
+        asynchronous=True,
+        batch_publish=True,
+        exchange_type=frozenset(["direct", "topic", "fanout"]),
     )
     connection_errors = (*virtual.Transport.connection_errors, *CONNECTION_ERRORS)
     channel_errors = (*virtual.Transport.channel_errors, Refused)

@@ -26,7 +26,6 @@ from raftd.client import (  # noqa: E402
 )
 from raftd.client.brokers import batches, result_store  # noqa: E402
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt  # noqa: E402
-from raftd.client.brokers.pipeline import find_pipeline, open_pipeline  # noqa: E402
 from raftd.client.brokers.support import celery_worker_created  # noqa: E402
 from raftd.client.core.core import Core  # noqa: E402
 from raftd.schema import replies as r  # noqa: E402
@@ -82,17 +81,6 @@ def test_last_member_of_a_chord_shares_its_round_trips(app):
     _, (first, last) = start_chord(app, 2)
     finish(app, first)
     assert count_waits(partial(finish, app, last)) == 12
-
-
-def test_members_of_a_header_do_not_wait_for_each_other(app):
-    def send(size):
-        celery.chord([app.signature("member")] * size, app.signature("callback"), app=app).delay()
-
-    send(1)  # declares the queue
-    assert count_waits(partial(send, 150)) == count_waits(partial(send, 2))
-    take_requests(app)
-    _, requests = start_chord(app, 150)
-    assert [request.args for request in requests] == [[number] for number in range(150)]
 
 
 def reject_member(monkeypatch, app, number, replies):
@@ -177,7 +165,7 @@ def test_abandoned_chord_can_be_sent_again_while_a_member_finishes(app, monkeypa
     assert [request.args for request in take_requests(app)] == [[[0, 1, 2]]]
 
 
-@pytest.mark.parametrize("failures", [1, 2], ids=["by the pipeline", "by kombu"])
+@pytest.mark.parametrize("failures", [1, 2], ids=["by the batch", "by kombu"])
 def test_member_without_a_reply_is_put_again(app, monkeypatch, failures):
     errors = repeat(Unreachable("no node"), failures)
     reject_member(monkeypatch, app, 0, errors)
@@ -192,15 +180,6 @@ def test_nested_chord_does_not_hide_a_rejected_member(app, monkeypatch):
     inner = celery.chord(members[1:3], app.signature("inner"), app=app)
     with pytest.raises(TubeFull):
         celery.chord([members[0], inner, members[3]], app.signature("outer"), app=app).delay()
-
-
-def test_later_task_does_not_use_the_pipeline_of_a_failed_sender():
-    for is_opened in (True, False):
-        previous = current_attempt.set(TaskAttempt())
-        if is_opened:
-            open_pipeline("group", ["member"])
-        assert (find_pipeline() is not None) == is_opened
-        current_attempt.reset(previous)
 
 
 def test_members_of_a_group_are_checked_together(app, raftd):

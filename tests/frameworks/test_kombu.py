@@ -22,7 +22,7 @@ from raftd.client import Client, Refused, TubeFull, Unreachable  # noqa: E402
 from raftd.client.brokers import support  # noqa: E402
 from raftd.client.brokers.batches import call_all  # noqa: E402
 from raftd.client.brokers.follow_ups import publish  # noqa: E402
-from raftd.client.brokers.pipeline import Pipeline, close_pipeline, open_pipeline  # noqa: E402
+from raftd.client.brokers.put_batch import PutBatch, batch_puts  # noqa: E402
 from raftd.client.calls import tubes as tube_calls  # noqa: E402
 from raftd.kombu import from_tube, routes, to_tube  # noqa: E402
 from raftd.kombu.transport import _find_url  # noqa: E402
@@ -577,16 +577,11 @@ def test_session_can_end_between_the_lookup_and_the_put(connection, raftd, lost)
     assert [stats and stats.ready for stats in map(raftd.stats, (name + "a", name + "b"))] == [1, 1]
 
 
-def test_member_of_a_chord_is_not_lost_in_a_new_session(connection, raftd):
+def test_message_of_a_batch_is_not_lost_in_a_new_session(connection, raftd):
     name = str(uuid4())
     queue = kombu.Queue(name, kombu.Exchange(name, "topic"), "key")
-    open_pipeline(name, ["member"])
-    headers = {"group": name, "id": "member"}
-    with patch.object(Pipeline, "check", lambda *_: forget(raftd, connection, name)):
-        connection.Producer(exchange=queue.exchange).publish(
-            1, routing_key="key", headers=headers, declare=[queue]
-        )
-    close_pipeline(name)
+    with batch_puts(), patch.object(PutBatch, "_wait", lambda *_: forget(raftd, connection, name)):
+        connection.Producer(exchange=queue.exchange).publish(1, routing_key="key", declare=[queue])
     assert [stats.ready for stats in raftd.tubes() if stats.tube == name] == [1]
 
 

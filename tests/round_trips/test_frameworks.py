@@ -62,7 +62,7 @@ def test_celery(world, client):
         run("run a task and store its result")
         assert result.get() == 2
 
-        with world.expect("send a Celery chord of 3"):
+        with world.expect("send a Celery chord of 2 to 65 tasks"):
             result = celery.chord([task.s(number) for number in range(3)], task.s(), app=app)()
         for _ in range(2):
             run("run a member of a Celery chord")

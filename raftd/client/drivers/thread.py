@@ -276,6 +276,14 @@ class ThreadDriver(Driver):
         self._check_process()
         super()._submit(call, done)
 
+    def _submit_soon(self, call: Call[Any], done: Callable[[Any], None]) -> None:
+        """Start a call like `_submit`. Until the next reply, the main thread's calls collect."""
+        self._check_process()
+        if self._mailbox.is_needed() and not sys.is_finalizing():
+            self._post_for_next_reply(partial(self._queue_call, call, done))
+        else:
+            self._submit(call, done)
+
     def _release_if_held(self, reservation: Reservation) -> None:
         # In a forked process, the job is the parent's, and a vanished thread can hold the lock.
         if os.getpid() != self._pid:
