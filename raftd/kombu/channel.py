@@ -113,6 +113,7 @@ class Channel(virtual.Channel):
     def reset(self) -> None:
         """Start without messages or temporary queues, as a new channel or in a forked process."""
         self._jobs: Jobs | None = None
+        self._declared: tuple[Jobs, int] | None = None  # the last call of `set_concurrency`
         self._subscribed: dict[str, str] = {}  # the queues of the subscription, by tube
         self._session: SessionKey | None = None  # the session on which the consumers depend
         self._consumed: set[str] = set()  # auto-delete queues that this channel has consumed
@@ -179,7 +180,7 @@ class Channel(virtual.Channel):
         body = encode_message(message)
         client = self._bounded(options.get("timeout"))
         route = partial(self._route, client, exchange, routing_key, is_event(message))
-        queues = persist(client, route)
+        queues = persist(client, route) if exchange else self._lookup(exchange, routing_key)
         tubes = sorted({to_tube(queue or "") for queue in queues})
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
         job_options = find_job_options(message, level, self.reverse_priority)
@@ -282,8 +283,10 @@ class Channel(virtual.Channel):
 
     def set_concurrency(self, concurrency: int) -> None:
         """Declare the number of messages that the consumer processes at the same time."""
-        if self._jobs is not None:
+        # A worker calls this for each task, and the client would have to switch threads.
+        if self._jobs is not None and self._declared != (self._jobs, concurrency):
             self._jobs.set_concurrency(min(max(1, concurrency), MAX_PREFETCH))
+            self._declared = self._jobs, concurrency
 
     def basic_consume(self, queue: str, no_ack: bool, *arguments: Any, **options: Any) -> None:
         lifetime = self.connection.lifetimes.get(queue, Lifetime())

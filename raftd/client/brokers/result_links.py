@@ -19,6 +19,7 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import lru_cache
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -32,7 +33,7 @@ from raftd.client.calls.base import Call
 from raftd.client.core.pending_requests import ignore
 from raftd.client.drivers.base import Driver
 from raftd.client.results import JobInfo, JobResult
-from raftd.client.url import parse_addresses
+from raftd.client.url import parse_addresses, url_or_default
 from raftd.limits import MAX_NOTICES
 from raftd.schema.operations import Notices
 from raftd.schema.tube_purposes import to_unique
@@ -51,6 +52,7 @@ _DESCRIPTIONS = {
     "expired": "has expired",
     "removed": "was removed",
 }
+_parse_addresses = lru_cache(parse_addresses)  # it would take a tenth of the time to send a task
 
 
 class Ending(NamedTuple):
@@ -104,9 +106,7 @@ def to_members_key(key: str) -> str:
 
 
 def _is_connected_to(client: Driver, url: str | None) -> bool:
-    with client._lock:
-        known = {(target.host, target.port) for target in client.core.nodes.targets}
-    return not known.isdisjoint(parse_addresses(url))
+    return not client.core.nodes.addresses.isdisjoint(_parse_addresses(url_or_default(url)))
 
 
 class ResultLinks:

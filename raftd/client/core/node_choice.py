@@ -97,6 +97,11 @@ class Nodes:
         ]
 
     @property
+    def addresses(self) -> set[HostPort]:
+        """The known hosts and ports. Any thread can read them without the driver's lock."""
+        return {(target.host, target.port) for target in self._given}.union(self._learned)
+
+    @property
     def address_count(self) -> int:
         """The number of attempts in which the client can try every known address."""
         given = sum(len(self._given_names[target.host].ips) or 1 for target in self._given)
