@@ -1,8 +1,8 @@
 """Compare brokers of Celery: `python -m tests.frameworks.measure [BROKER ...]`.
 
-With `--results [BROKER ...]`, measure only results and chords, in alternating rounds.
+With `--results [BROKER ...]`, measure results, groups, chords and batches in alternating rounds.
 
-Requires redis-server, rabbitmq-server and `pip install redis`.
+Requires Celery 5.7, redis-server, rabbitmq-server and `pip install redis`.
 """
 
 from __future__ import annotations
@@ -12,24 +12,41 @@ import os
 import signal
 import sys
 import time
-from contextlib import ExitStack, contextmanager
+from collections import defaultdict
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
 import pytest
-from celery import Celery, chord
+from celery import Celery, chord, group
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from raftd.lab.bench.processes import ProcessGroup
+from raftd.celery import configure
+from raftd.cli.security.roles import find_default_tubes, find_grants
+from raftd.client.admin_connection import AdminConnection
+from raftd.client.credentials import CredentialFiles
+from raftd.lab.bench.processes import ProcessGroup, cpu_time_s
 from raftd.lab.bench.servers.rabbitmq import RabbitmqServer
 from raftd.lab.bench.servers.raftd import RaftdServer
+from raftd.lab.secure_cluster import CLIENT_USER, SecureCluster
+from raftd.schema import users
+from raftd.schema.replies import AccessChanged
 from raftd.testing.local_cluster import free_ports, wait_for
+from raftd.wire.client import ChangeAccessRequest
 
 TASKS, ROUNDS, DELAYED, DELAY_S, WAIT_S = 1_000, 3, 100, 2, 240
-RESULT_ROUNDS = 5
+RESULT_ROUNDS, MEMBERS, PROCESSES = 5, 500, 8
+IDLE_QUEUE = f"{CLIENT_USER}.idle"
+#: Functions that combine a generator of tasks and a callback.
+FORMS = {
+    "chord of a list": lambda tasks, callback: chord(list(tasks), callback),
+    "chord of a generator": chord,
+    "group": lambda tasks, callback: group(tasks),
+}
 
 
 def record(due_s):
@@ -41,14 +58,23 @@ def echo(value):
     return value
 
 
+def sleep():
+    started_s = time.monotonic()
+    time.sleep(0.1)
+    return started_s, time.monotonic()
+
+
 def create_app(url):
-    backend = None if url.startswith("amqp") else url
-    app = Celery(broker=url, backend=backend, task_acks_late=True, worker_prefetch_multiplier=16)
+    """Return an application with the settings of `configure`, whichever broker it uses."""
+    app = Celery()
+    configure(app, namespace=CLIENT_USER)
+    app.conf.update(broker_url=url, result_backend=None if url.startswith("amqp") else url)
+    app.task(sleep, name="sleep", shared=False)
     app.task(echo, name="echo", shared=False)
     if url.startswith("amqp"):
         # With quorum queues, Celery needs a topic exchange for delays.
         quorum = {"x-queue-type": "quorum"}
-        queue = Queue("celery", Exchange("tasks", "topic"), "celery", queue_arguments=quorum)
+        queue = Queue(CLIENT_USER, Exchange("tasks", "topic"), CLIENT_USER, queue_arguments=quorum)
         app.conf.update(task_queues=[queue], broker_transport_options={"confirm_publish": True})
     return app, app.task(record, name="record", shared=False, ignore_result=True)
 
@@ -57,6 +83,23 @@ def create_app(url):
 def run_raftd(directory):
     """Yield the URL, the process ids, and a function that restarts killed processes."""
     with RaftdServer(directory) as server:
+        yield server.url, server.processes(), server.restart
+
+
+@contextmanager
+def run_secure_raftd(directory):
+    """Run nodes with TLS, and with a user who has the role `celery`."""
+    grants = find_grants("celery", CLIENT_USER, find_default_tubes("celery", CLIENT_USER))
+    grants.append(users.Grant(users.Right.OPERATE, users.ALL_TUBES))  # required of the first user
+    changes = [users.AddUser(CLIENT_USER), *(users.AddGrant(CLIENT_USER, each) for each in grants)]
+
+    def add_user():
+        with AdminConnection(server.addresses[0], WAIT_S, server.tls, CredentialFiles()) as admin:
+            answer = admin.send_request(ChangeAccessRequest(1, changes))
+        return isinstance(answer.reply, AccessChanged)
+
+    with RaftdServer(directory, protocol="raftd", create_cluster=SecureCluster) as server:
+        wait_for(add_user, description="the first user")
         yield server.url, server.processes(), server.restart
 
 
@@ -76,7 +119,7 @@ def run_rabbitmq(directory):
 
 
 BROKERS = {
-    "raftd": run_raftd,
+    "raftd": run_secure_raftd,
     "redis": run_redis,
     "redis-fsync": partial(run_redis, options="--appendonly yes --appendfsync always"),
     "rabbitmq": run_rabbitmq,
@@ -84,9 +127,9 @@ BROKERS = {
 
 
 @contextmanager
-def run_worker(url):
-    """Yield a function that waits for a number of tasks, and returns all recorded times."""
-    command = [sys.executable, "-m", "tests.frameworks.measure", "--worker", url]
+def run_worker(url, processes=2):
+    """Yield the process id, and a function that waits for a number of recorded times."""
+    command = [sys.executable, "-m", "tests.frameworks.measure", "--worker", url, str(processes)]
     environment = {"PYTHONPATH": os.pathsep.join(sys.path)}
     with TemporaryDirectory() as directory:
         done = Path(directory, "done")
@@ -98,21 +141,69 @@ def run_worker(url):
 
         with ProcessGroup("worker", done.parent) as worker:
             worker.start(*command, env=os.environ | environment)
-            yield wait
+            yield worker.running[0].pid, wait
             worker.running[0].terminate()
             worker.running[0].wait(WAIT_S)
 
 
-def measure_results(task, size=TASKS):
-    """Return the median time from sending a task to its result, and the time of a chord, in ms."""
+class Trials:
+    """The measurements of `--results` for one system. Each returns figures by title and unit."""
 
-    def time_ms(signature):
-        started_s = time.monotonic()
-        signature.delay().get(WAIT_S)
-        return 1000 * (time.monotonic() - started_s)
+    def __init__(self, app, broker_pids, worker_pid):
+        self.app, self.echo = app, app.tasks["echo"]
+        self._pids = {"broker": broker_pids, "worker": [worker_pid]}
 
-    times = [time_ms(task.s(number)) for number in range(DELAYED)]
-    return median(times), time_ms(chord([task.s(number) for number in range(size)], task.s()))
+    def _read_cpu_s(self):
+        times = {name: sum(map(cpu_time_s, pids)) for name, pids in self._pids.items()}
+        return times | {"sender": time.process_time()}
+
+    def measure_latency(self):
+        times = []
+        for number in range(DELAYED):
+            started_s = time.monotonic()
+            assert self.echo.delay(number).get(WAIT_S) == number
+            times.append(time.monotonic() - started_s)
+        return {("from delay() to the result", "ms"): 1000 * median(times)}
+
+    def measure_form(self, form, size=MEMBERS):
+        before_s, started_s = self._read_cpu_s(), time.monotonic()
+        result = FORMS[form]((self.echo.s(number) for number in range(size)), self.echo.s()).delay()
+        sent_s = time.monotonic()
+        assert result.get(WAIT_S) == list(range(size))
+        figures = {
+            (f"{form}: sending", "ms"): 1000 * (sent_s - started_s),
+            (f"{form}: until all results", "ms"): 1000 * (time.monotonic() - started_s),
+        }
+        for name, cpu_s in self._read_cpu_s().items():
+            figures[f"{form}: CPU time of the {name}", "ms per task"] = (
+                1000 * (cpu_s - before_s[name]) / size
+            )
+        return figures
+
+    def measure_loop(self):
+        """Send tasks to a queue without workers."""
+        rates, task = [], self.app.tasks["record"]
+        with self.app.producer_or_acquire() as producer:
+            for block in (nullcontext, producer.batch):
+                started_s = time.monotonic()
+                with block():
+                    for _ in range(TASKS):
+                        task.apply_async([0], producer=producer, queue=IDLE_QUEUE)
+                rates.append(TASKS / (time.monotonic() - started_s))
+                assert producer.channel.queue_purge(IDLE_QUEUE) == TASKS
+        return {
+            ("loop", "per second"): rates[0],
+            ("loop in producer.batch()", "per second"): rates[1],
+            ("gain of producer.batch()", "%"): 100 * rates[1] / rates[0],
+        }
+
+    def measure_backlog(self):
+        spans = group([self.app.tasks["sleep"].s()] * (30 * PROCESSES)).delay().get(WAIT_S)
+        # Skip the first tasks, which run while the others are being sent.
+        starts = sorted(start_s for start_s, _ in spans)
+        first_s, last_s = starts[len(starts) // 3], starts[-1]
+        busy_s = sum(max(0, min(end_s, last_s) - max(start_s, first_s)) for start_s, end_s in spans)
+        return {("handlers are busy", "%"): 100 * busy_s / PROCESSES / (last_s - first_s)}
 
 
 def print_rounds(rounds, unit):
@@ -124,24 +215,28 @@ def print_rounds(rounds, unit):
 
 
 def compare_results(names):
-    tasks, rounds = {}, {name: [] for name in names}
+    systems, rounds = {}, defaultdict(lambda: {name: [] for name in names})
+    steps = [partial(Trials.measure_form, form=form) for form in FORMS]
+    steps += [Trials.measure_loop, Trials.measure_backlog, Trials.measure_latency]
     with ExitStack() as stack:
         for name in names:
             directory = Path(stack.enter_context(TemporaryDirectory()))
-            url, _, _ = stack.enter_context(BROKERS[name](directory))
-            stack.enter_context(run_worker(url))
+            url, pids, _ = stack.enter_context(BROKERS[name](directory))
+            worker_pid, _ = stack.enter_context(run_worker(url, PROCESSES))
             app = stack.enter_context(create_app(url)[0])
             app.connection().ensure_connection(timeout=WAIT_S).release()
-            tasks[name] = app.tasks["echo"]
-            measure_results(tasks[name], size=10)  # warm up
-        for _ in range(RESULT_ROUNDS):
-            for name, task in tasks.items():
-                task.app.set_current()
-                rounds[name].append(measure_results(task))
+            systems[name] = Trials(app, pids, worker_pid)
+            systems[name].measure_form("chord of a list", size=10 * PROCESSES)  # warm up
+        for number, step in product(range(RESULT_ROUNDS), steps):
+            for name in names[:: -1 if number % 2 else 1]:
+                systems[name].app.set_current()
+                for key, value in step(systems[name]).items():
+                    rounds[key][name].append(value)
                 gc.collect()  # a result contacts Redis when it is freed
-    for index, title in enumerate(["from delay() to the result", f"chord of {TASKS} tasks"]):
+    print(f"median and range of {RESULT_ROUNDS} rounds; load {os.getloadavg()[0]:.1f}")
+    for (title, unit), values in rounds.items():
         print(title)
-        print_rounds({name: [times[index] for times in rounds[name]] for name in names}, "ms")
+        print_rounds(values, unit)
 
 
 def measure(url, pids, restart):
@@ -156,7 +251,7 @@ def measure(url, pids, restart):
     app.connection().ensure_connection(timeout=WAIT_S).release()
     for number in range(1, ROUNDS + 1):
         rate = send()
-        with run_worker(url) as wait:
+        with run_worker(url) as (_, wait):
             times = wait(TASKS)
             print(f"  per second: {rate} sent, {TASKS / (max(times) - min(times)):.0f} run")
             if number == ROUNDS:
@@ -175,13 +270,13 @@ def measure(url, pids, restart):
     restart()
     with app.connection().ensure_connection(timeout=WAIT_S) as connection:
         time.sleep(20 if url.startswith("amqp") else 0)  # queues recover after the port is open
-        kept = app.amqp.queues["celery"](connection).queue_declare().message_count
+        kept = app.amqp.queues[CLIENT_USER](connection).queue_declare().message_count
     print(f"  lost after SIGKILL: {TASKS - kept} of {TASKS}; load {os.getloadavg()[0]:.1f}")
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--worker"]:
-        options = ["--concurrency=2", "--without-mingle", "--without-gossip"]
+        options = [f"--concurrency={sys.argv[3]}", "--without-mingle", "--without-gossip"]
         create_app(sys.argv[2])[0].worker_main(["worker", *options])
     elif sys.argv[1:2] == ["--results"]:
         compare_results(sys.argv[2:] or ["raftd", "redis"])
