@@ -125,7 +125,7 @@ class Namespace:
     def print_state(self):
         script = """kubectl get pods,jobs,pvc --output wide; kubectl events | tail -n 40
             for pod in $(kubectl get pods --output name); do
-                echo "== $pod"; kubectl logs --tail 40 $pod || true; done"""
+                echo "== $pod"; kubectl logs $pod | grep -Ev '^(put|ran) ' | tail -n 60; done"""
         print(self.try_run(script).stdout, flush=True)
 
     def delete(self):

@@ -42,7 +42,7 @@ class Ledger:
 
     def read(self, kind, since_s=0):
         """Return the number and the time of each line of this kind: put, failed or ran."""
-        recent = f"--since {time.time() - since_s + 5:.0f}s" if since_s else ""
+        recent = time.strftime("--since-time %FT%TZ", time.gmtime(since_s))
         pods = [name for name in _PODS if (name == "producer") != (kind == "ran")]
         text = self._namespace.run("\n".join(f"kubectl logs {pod} {recent}" for pod in pods))
         rows = (line.split() for line in text.splitlines() if line.startswith(f"{kind} "))
@@ -52,12 +52,12 @@ class Ledger:
         now_s = time.time()
         wait_until(lambda: self.read("put", now_s) and self.read("ran", now_s), "a job has run")
 
-    def find_pause_s(self, start_s, end_s):
-        """Return the longest time without an acknowledged put, or without a job that ran."""
+    def find_pause(self, start_s, end_s):
+        """Return the longest time without an acknowledged put or a job that ran, and its start."""
         pauses = []
         for kind in ("put", "ran"):
             times = [at_s for _, at_s in self.read(kind, start_s) if at_s < end_s]
-            pauses += [b - a for a, b in pairwise(sorted([start_s, *times, end_s]))]
+            pauses += [(b - a, a) for a, b in pairwise(sorted([start_s, *times, end_s]))]
         return max(pauses)
 
     @contextmanager
@@ -67,8 +67,9 @@ class Ledger:
         yield
         end_s = time.time()
         self.wait_for_work()
-        pause_s, failures = self.find_pause_s(start_s, end_s), len(self.read("failed", start_s))
-        report = f"{name}: {end_s - start_s:.0f} s, pause {pause_s:.1f} s, {failures} failed puts"
+        (pause_s, at_s), failures = self.find_pause(start_s, end_s), self.read("failed", start_s)
+        pause = f"pause {pause_s:.1f} s at {time.strftime('%T', time.gmtime(at_s))}"
+        report = f"{name}: {end_s - start_s:.0f} s, {pause}, {len(failures)} failed puts"
         print(report, flush=True)
         assert not has_limit or (pause_s < MAX_PLANNED_PAUSE_S and not failures), report
 

@@ -21,6 +21,7 @@ def work(job):
 
 
 def produce():
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     with Client(timeout=20) as client:
         for number in count():
             time.sleep(0.1)  # the rate
