@@ -30,6 +30,8 @@ class Ledger:
         files["data"] = {"load.py": Path(__file__).with_name("load.py").read_text()}
         spec = deployment["spec"]["template"]["spec"]
         spec |= {"restartPolicy": "Never", "nodeName": LOAD_MACHINE}
+        # Without a request, a node that starts on the same busy machine starves these pods.
+        spec["containers"][0]["resources"] = {"requests": {"cpu": "300m"}}
         spec["volumes"][1]["configMap"]["name"] = "load"
         namespace.apply(files)
         for name, command in _PODS.items():
