@@ -21,6 +21,8 @@ OTHERS = {"cert_manager": use_cert_manager, "old_base": upgrade_old_base}
 SOAK_INTERVAL_S = 240
 #: The most that the nodes may grow from the first to the last quarter of a soak test.
 MAX_GROWTH = 1.1
+#: A node grows with its log until it takes a snapshot, which this load would cause only hourly.
+SOAK_SETTINGS = {"snapshot_log_bytes": 1 << 20}
 
 
 @contextmanager
@@ -52,6 +54,7 @@ def soak(release, minutes, random):
         time.sleep(max(0, min(start_s + SOAK_INTERVAL_S, end_s) - time.monotonic()))
         sizes.append(max(release.measure_memory()))
         print(f"the largest node has {sizes[-1]} MiB", flush=True)
+    release.ledger.check()
     quarter = max(1, len(sizes) // 4)
     first, last = median(sizes[:quarter]), median(sizes[-quarter:])
     print(f"{len(sizes)} events; {first} MiB in the first quarter, and {last} in the last")
@@ -70,7 +73,7 @@ def main(directory, images, only, minutes, seed):
     A cluster that is already running there is used, and left running. Requires root.
     """
     cluster, random = Cluster(directory.absolute()), Random(seed)
-    selected = only or [*EVENTS, *([] if minutes else OTHERS)]
+    selected = only or [*EVENTS, *OTHERS]
     with ExitStack() as stack:
         if not (directory / "state").exists():
             stack.callback(cluster, "down")
@@ -79,10 +82,11 @@ def main(directory, images, only, minutes, seed):
             cluster("load", image)
         if events := [name for name in selected if name in EVENTS]:
             with new_namespace(cluster) as namespace:
-                release = Release(namespace, random)
+                release = Release(namespace, random, SOAK_SETTINGS if minutes else {})
                 if minutes:
                     soak(release, minutes, random)
-                for event in [] if minutes else events:
+                    return
+                for event in events:
                     cause(release, event, EVENTS[event])
                 release.ledger.check()
         for name in selected:

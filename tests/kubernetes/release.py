@@ -30,11 +30,11 @@ def _find_user_file(key):
 
 
 class Release:
-    def __init__(self, namespace, random):
+    def __init__(self, namespace, random, settings):
         self.namespace, self.run, self.follow = namespace, namespace.run, namespace.follow
         self._random = random
-        self._values = {}
-        save_files(namespace)
+        self._values = {"config": settings}
+        save_files(namespace, **self._values)
         self.follow("Install the chart")
         self.follow("Run a Celery task")
         self.follow("Check the cluster")
@@ -94,6 +94,7 @@ class Release:
 
     def upgrade(self):
         values = yaml.safe_load(find_yaml("Change the values"))
+        values["config"] = self._values["config"] | values["config"]
         values["config"]["max_job_size"] += self._random.randrange(1 << 20)
         with self._replacing_all_pods():
             self._change(**values)
