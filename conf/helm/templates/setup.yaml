@@ -1,6 +1,6 @@
 {{/*
-The jobs that run files/setup.py. The first is no hook, because Helm runs a hook only when all other
-pods are ready, and the pods of a parent chart can be waiting for its Secrets.
+The jobs that run files/setup.py. The first is not a hook, because Helm runs a hook only when all
+other pods are ready, and the pods of a parent chart can be waiting for its Secrets.
 */}}
 {{- $name := include "raftd.name" . -}}
 {{- $users := include "raftd.users" . | fromJson | keys | sortAlpha -}}

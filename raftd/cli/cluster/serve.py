@@ -25,8 +25,8 @@ from raftd.daemon.options import DESCRIPTION, OPTIONS
     ],
 )
 def serve(**arguments: object) -> None:
-    # The first process of a container ignores a signal that has no handler, so a node that is told
-    # to stop while it starts would keep running.
+    # The first process of a container ignores a signal that has no handler, so a node that
+    # receives SIGTERM while it starts would keep running.
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     from raftd.tap import Options, run

@@ -175,7 +175,7 @@ def user_apply(file: str, prune: bool, dry_run: bool, force: bool, cluster: Clus
             _warn_of_certificate(cluster, name)
     pruned = user_file.plan_changes(wanted, existing, True)
     if kept := [name for name, changes in pruned.items() if changes != plan.get(name)]:
-        warn(f"only --prune removes what the file omits for these users: {', '.join(kept)}")
+        warn(f"without --prune, these users keep more than the file lists: {', '.join(kept)}")
     if dry_run and plan:
         raise SystemExit(2)
 

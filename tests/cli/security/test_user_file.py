@@ -69,7 +69,7 @@ def test_file_can_be_applied_repeatedly_and_removes_only_on_request(tmp_path):
         before = list_users()
         assert before["shop"]["quota"]["jobs_per_s"] == 1000
         fewer = "admin: {role: operator}\n2024: {role: worker, tubes: mail*}\n"
-        assert apply(f"{fewer}shop: {{}}", error="omits for these users: 2024, shop") == ""
+        assert apply(f"{fewer}shop: {{}}", error="the file lists: 2024, shop") == ""
         apply(f"{fewer}new: {{}}\nbad: {{role: chef}}", status=1)
         assert list_users().keys() == before.keys()
 
