@@ -337,10 +337,9 @@ def test_all_cited_rules_and_invariants_are_documented(letter, numbers):
 
 def test_each_invariant_has_a_checker():
     checked = set()
-    simulator = ROOT / "raftd/lab/sim"
-    index = (simulator / "checks/__init__.py").read_text()
-    for path, ranges in re.findall(r"^- `(\S+)`: (.*)$", index, re.MULTILINE):
-        assert (simulator / path).exists(), path
+    index = (ROOT / "raftd/lab/sim/checks/__init__.py").read_text()
+    # test_package_docstrings.py checks that the paths exist.
+    for ranges in re.findall(r"^- `\S+(?:\.py|/)`: (.*)$", index, re.MULTILINE):
         for first, last in re.findall(r"I(\d+)(?:-I(\d+))?", ranges):
             checked.update(range(int(first), int(last or first) + 1))
     assert sorted(checked) == INVARIANTS

@@ -9,19 +9,19 @@ Read `records.py`, `by_index.py` and `steps.py` first. `leaders.py`, `logs.py`, 
 `workers/`, `comparison.py` and `access.py` check the queue. `final/` and `history.py` run at the
 end.
 
-The invariants are checked in these modules of the simulator:
+The invariants are checked in these modules, and in those that they call:
 
-- `checks`: I1-I14, I20-I22, I34-I37, I42, I52, I53, I61-I63, I65
-- `checks/history.py`: I13, I14, I16, I46, I47, I57
-- `checks/final/convergence.py`: I15, and recovery from faults
-- `checks/compare.py`: I17-I19, I21-I33, I45, I48-I51
-- `auto_membership`: I38-I41
-- `checks/bodies.py`: I43, I44, I54, I60
-- `checks/final/damaged_jobs.py`: I54, I55, I59
-- `checks/final/full_disks.py`: I56
-- `checks/final/altered_state.py`: I58
-- `checks/final/turns.py`: I53, I64
-- `checks/waits.py`: I46
+- `__init__.py`: I1-I14, I20-I22, I34-I37, I42, I52, I53, I61-I63, I65
+- `history.py`: I13, I14, I16, I46, I47, I57
+- `final/convergence.py`: I15, and recovery from faults
+- `compare.py`: I17-I19, I21-I33, I45, I48-I51
+- `raftd/lab/sim/auto_membership/`: I38-I41
+- `bodies.py`: I43, I44, I54, I60
+- `final/damaged_jobs.py`: I54, I55, I59
+- `final/full_disks.py`: I56
+- `final/altered_state.py`: I58
+- `final/turns.py`: I53, I64
+- `waits.py`: I46
 """
 
 from __future__ import annotations
