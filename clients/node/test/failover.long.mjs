@@ -18,6 +18,7 @@ test("a job runs once although its worker's node has no quorum for a while", asy
   let finish;
   const worker = queue.work("shop.outage", (job) => {
     attempts.push(job.attempt);
+    if (finish) return undefined; // a second attempt must fail the test instead of blocking it
     return new Promise((resolve) => {
       finish = resolve;
     });
