@@ -403,7 +403,8 @@ class RaftdBackend(KeyValueStoreBackend):
     @as_operational_errors()
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the size of a header. Celery calls this just before it sends the last member."""
-        flush_batch()
+        with suppress(*CONNECTION_ERRORS):  # the last publish tries again, with its retry policy
+            flush_batch()
         self._persist(partial(self._chord(group_id).set_size, chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:

@@ -166,9 +166,10 @@ def test_abandoned_chord_can_be_sent_again_while_a_member_finishes(app, monkeypa
 
 
 @pytest.mark.parametrize("failures", [1, 2], ids=["by the batch", "by kombu"])
-def test_member_without_a_reply_is_put_again(app, monkeypatch, failures):
+@pytest.mark.parametrize("number", [0, 3, 4])
+def test_member_without_a_reply_is_put_again(app, monkeypatch, failures, number):
     errors = repeat(Unreachable("no node"), failures)
-    reject_member(monkeypatch, app, 0, errors)
+    reject_member(monkeypatch, app, number, errors)
     _, requests = start_chord(app, 5)
     assert not list(errors)
     assert sorted(request.args[0] for request in requests) == [0, 1, 2, 3, 4]
