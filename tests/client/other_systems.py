@@ -65,9 +65,12 @@ PORTABLE = """put t a b; reserve t; release 4 --token 4; reserve t; bury 4 --tok
     tls renew -c new/raftd.yaml; tls check -c new/raftd.yaml; init tester --out token; user add u
     user list; user whoami; user passwd u --password-file token; user quota u --jobs 1
     token create u t; token revoke u t; grant u put t; revoke u put t; user remove u; audit
-    example single.yaml"""
+    user apply users.yaml; member wait-safe; example single.yaml"""
 #: Commands that a cluster with one node rejects.
-REJECTED = ("member add", "member promote", "member remove", "member replace", "leader", "transfer")
+REJECTED = (
+    *("member add", "member promote", "member remove", "member replace", "member wait-safe"),
+    *("leader", "transfer"),
+)
 
 
 def split(commands):
@@ -131,6 +134,7 @@ def check_online():
             queue.put("t", "a")
             queue.reserve("t").delete()
     Path("tubes.yaml").write_text("t: {max_jobs: 5}")
+    Path("users.yaml").write_text("v: {role: worker}")
     Path("new").mkdir()
     Path("new/raftd.yaml").write_text(Path("node-1.yaml").read_text())
     for command in split(PORTABLE) + (split(NEED_UNIX) if sys.platform != "win32" else []):
