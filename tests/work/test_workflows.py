@@ -113,18 +113,20 @@ def test_burst_drains_a_pipeline_with_a_bounded_tube(function, limit, queue, wor
 
 @pytest.mark.parametrize("options", [[], ["--max-jobs", "1"]], ids=["one process", "replaced"])
 def test_burst_awaits_its_postponed_steps_until_a_round_is_in_vain(options, queue, workers):
+    # A round ends only when no job is ready, so the delay must outlast the start of a process.
+    options = [*options, "--retry-delay", "2" if options else "0.5"]
     first, second = workers.tube, f"{workers.tube}.next"
     queue.set_policy(first, {"max_attempts": 2})
     queue.set_policy(second, {"max_jobs": 1})
     blocker = queue.put(second, "blocker", delay=600)
     id = queue.put(first, "first")
-    log = workers.run_burst("tasks:step", f"{second}=tasks:work", "--retry-delay", "0.5", *options)
+    log = workers.run_burst("tasks:step", f"{second}=tasks:work", *options)
     assert log.count(f"job {id} in tube {first}: postponed") >= 2
     assert ("dead" not in log, queue.peek(id).attempts) == (True, 0)
     queue.delete(id)
     queue.kick_job(blocker)
     queue.put(first, "urgent", priority=0)  # it runs before the blocker, and again after it
-    workers.run_burst("tasks:step", f"{second}=tasks:work", "--retry-delay", "0.5", *options)
+    workers.run_burst("tasks:step", f"{second}=tasks:work", *options)
     assert workers.notes().endswith("done blocker\nstep urgent\nbegun urgent+\ndone urgent+\n")
 
 
