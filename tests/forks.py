@@ -22,8 +22,9 @@ from typing import IO, Any
 #: The cost of a password hash in forked processes: an eighth of the production cost.
 CHEAP_SCRYPT_N = 1 << 14
 
-#: Interval in seconds of tasks that the product repeats every five or ten seconds: snapshots on a
-#: low disk or after a failure, comments in event streams, and checks of certificates and clocks.
+#: Interval in seconds of tasks that the product repeats every five or ten seconds: snapshots for
+#: backups, on a low disk or after a failure, comments in event streams, and checks of certificates
+#: and clocks.
 SHORT_INTERVAL_S = 1.0
 
 _REQUEST_BYTES = 1 << 20
@@ -196,6 +197,29 @@ def _run(program: Callable[[], object]) -> None:
     os._exit(status)
 
 
+def _hasten() -> None:
+    """Make password hashes cheap, and shorten the intervals of periodic tasks."""
+    from unittest.mock import patch
+
+    from msgspec.structs import force_setattr
+
+    from raftd.limits import LIMITS, TICK_MS
+
+    ticks = int(SHORT_INTERVAL_S * 1000) // TICK_MS
+    values = {
+        "common.passwords._N": CHEAP_SCRYPT_N,
+        "backups.encryption._SCRYPT_N": CHEAP_SCRYPT_N,
+        "web.events.EVENT_HEARTBEAT_S": SHORT_INTERVAL_S,
+        "server.network.CERTIFICATE_CHECK_S": SHORT_INTERVAL_S,
+        "daemon.service.CLOCK_CHECK_S": SHORT_INTERVAL_S,
+        "node.snapshots.timing.SNAPSHOT_RETRY_TICKS": ticks,
+        "node.snapshots.timing.RECLAIM_TICKS": ticks,
+    }
+    for name, value in values.items():
+        patch(f"raftd.{name}", value).start()  # unlike an assignment, fails if the name has moved
+    force_setattr(LIMITS, "backup_ticks", ticks)
+
+
 if __name__ == "__main__":
     import encodings.idna  # noqa: F401
     import gc
@@ -208,28 +232,17 @@ if __name__ == "__main__":
     import raftd.client.blocking
     import raftd.common.console_width
     import raftd.daemon.process
+    import raftd.daemon.service
     import raftd.pki.certificate_loader
     import raftd.server.runtime.log_format
     import raftd.server.tls.endpoint
     import raftd.server.tls.listener
     import raftd.tap  # noqa: F401
-    from raftd.backups import encryption
     from raftd.cli.main import main
-    from raftd.common import passwords
-    from raftd.daemon import service
-    from raftd.limits import TICK_MS
-    from raftd.node.snapshots import compaction
-    from raftd.server import network
-    from raftd.web import events
 
     list(getPlugins(IServiceMaker))  # imports them
     assert "twisted.internet.reactor" not in sys.modules
-    passwords._N = encryption._SCRYPT_N = CHEAP_SCRYPT_N
-    events.EVENT_HEARTBEAT_S = network.CERTIFICATE_CHECK_S = service.CLOCK_CHECK_S = (
-        SHORT_INTERVAL_S
-    )
-    ticks = int(SHORT_INTERVAL_S * 1000) // TICK_MS
-    compaction.SNAPSHOT_RETRY_TICKS = compaction.RECLAIM_TICKS = ticks
+    _hasten()
     gc.freeze()
     sys.argv = serve(socket.socket(fileno=int(sys.argv[1])))
     _run(twistd.run if sys.argv[0] == "twistd" else partial(main, prog_name="raftd"))
