@@ -15,7 +15,7 @@ import os
 import shutil
 import subprocess
 import sys
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import pytest
@@ -25,6 +25,7 @@ from raftd.common import passwords
 from raftd.testing.local_cluster import LocalNode
 from tests import forks
 
+_ROOT = Path(__file__).parent
 _SLOW = (
     *("bench", "chaos", "client", "frameworks", "processes", "sim", "system", "testing", "work"),
     *("common/test_addresses.py", "deployment/test_container.py"),
@@ -33,6 +34,8 @@ _SLOW = (
 )
 #: Only the fast tests run on the newest Python, which Django 6 requires.
 _FAST = ("frameworks/test_django.py",)
+#: Load tests that measure the processes of nodes. A fork shares the memory of its parent.
+_MEASURED = ("bench", "chaos", "processes/overload", "processes/storage/test_compaction.py")
 #: An in-memory file system, and the free space in bytes that is required to use it.
 _MEMORY = Path("/dev/shm")
 _MEMORY_BYTES = 4 << 30
@@ -45,7 +48,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 os.environ["PYTHONPATH"] = os.pathsep.join(
-    filter(None, (str(Path(__file__).parent.parent), os.environ.get("PYTHONPATH")))
+    filter(None, (str(_ROOT.parent), os.environ.get("PYTHONPATH")))
 )
 
 # pytest looks up Twisted's version for each test, which takes longer than most tests.
@@ -79,9 +82,8 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    root = Path(__file__).parent
     for item in items:
-        path = item.path.relative_to(root)
+        path = item.path.relative_to(_ROOT)
         if path.parts[0] == "processes":
             item.add_marker(pytest.mark.processes)
         is_random = path.parts[0] in _RANDOM or str(path) in _RANDOM
@@ -122,7 +124,10 @@ def freeze_cached_objects(pytestconfig: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Fork nodes and make password hashes cheap, except in load tests."""
+    """Fork nodes. Only load tests use the intervals and the password hashes of production."""
     is_load = item.get_closest_marker("load") is not None
-    LocalNode.start = subprocess.Popen if is_load else forks.start
+    if is_load and any(item.path.is_relative_to(_ROOT / path) for path in _MEASURED):
+        LocalNode.start = subprocess.Popen
+    else:
+        LocalNode.start = partial(forks.start, is_hastened=not is_load)
     passwords._N = SCRYPT_N if is_load else forks.CHEAP_SCRYPT_N

@@ -1,7 +1,7 @@
 """Fork nodes and commands from a server that has already imported raftd.
 
 Imports take five times as long as the rest of a node's startup. The server is this file, run with
-the file descriptor of a socket as its argument. It forks a process for each request.
+the file descriptor of a socket as its last argument. It forks a process for each request.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def start_server(*arguments: str) -> socket.socket:
 
 
 @cache
-def _connect() -> socket.socket:
-    return start_server(__file__)
+def _connect(is_hastened: bool) -> socket.socket:
+    return start_server(__file__, *["--hasten"] * is_hastened)
 
 
 class ForkedProcess:
@@ -66,7 +66,7 @@ class ForkedProcess:
         self._status, other_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with other_socket:
             descriptors = [file.fileno() for file in (*files, other_socket)]
-            socket.send_fds(server or _connect(), [request.encode()], descriptors)
+            socket.send_fds(server or _connect(True), [request.encode()], descriptors)
         self.pid = int(self._status.recv(_NUMBER_BYTES))
         self.returncode: int | None = None
 
@@ -96,8 +96,8 @@ class ForkedProcess:
         self.send_signal(signal.SIGTERM)
 
 
-def start(arguments: list[str], **popen: Any) -> Any:
-    """Start a node for `LocalNode`.
+def start(arguments: list[str], is_hastened: bool = True, **popen: Any) -> Any:
+    """Start a node for `LocalNode`. Unless `is_hastened`, it has the values of production.
 
     A node with its own environment or limits needs a new process.
     """
@@ -106,7 +106,8 @@ def start(arguments: list[str], **popen: Any) -> Any:
     output = popen["stdout"]
     with open(os.devnull, "rb") as nothing:
         forked = ["twistd", *arguments[arguments.index("-n") :]]
-        return ForkedProcess(forked, (nothing, output, output), popen["cwd"])
+        files = (nothing, output, output)
+        return ForkedProcess(forked, files, popen["cwd"], server=_connect(is_hastened))
 
 
 def run_bytes(
@@ -242,7 +243,8 @@ if __name__ == "__main__":
 
     list(getPlugins(IServiceMaker))  # imports them
     assert "twisted.internet.reactor" not in sys.modules
-    _hasten()
+    if "--hasten" in sys.argv:
+        _hasten()
     gc.freeze()
-    sys.argv = serve(socket.socket(fileno=int(sys.argv[1])))
+    sys.argv = serve(socket.socket(fileno=int(sys.argv[-1])))
     _run(twistd.run if sys.argv[0] == "twistd" else partial(main, prog_name="raftd"))
