@@ -6,22 +6,22 @@
 Celery finds the backend through an entry point. Importing this package connects the signal
 handlers. The transport in `raftd.kombu` also imports it, and works without the backend.
 
+Only a worker's main process finishes jobs. The pool runs the tasks, and returns their outcomes.
+
 Read the files in this order:
 
-1. `signals.py`: keeps a task's job if a message or result of the task was not stored.
-2. `acknowledgements.py`: finishes a task's job before the pool starts the next task.
-3. `pools.py`: makes sure that the worker learns the outcome of each task that has run.
-4. `backend.py`: stores results in a `ResultStore`.
-5. `chords.py`: records the finished members of a chord, and sends its callback.
-6. `endings.py`: finds the results that never arrive if a job is dead, cancelled or expired.
-7. `scheduled.py`: lists the delayed tasks for `inspect scheduled`.
-8. `reports.py`: reports the outcome of each task to the cluster.
-9. `read_ahead.py`: checks the earlier tasks of a workflow in batches, and tolerates outages.
-10. `mingle.py`: lets a starting worker ask the others for the revoked tasks.
-11. `expiry.py`: skips the prefetched tasks whose time to live has elapsed.
-12. `invalid.py`: buries the messages that a worker cannot read.
-13. `settings.py`: applies the recommended settings, and warns of settings that can lose tasks.
-14. `groups.py`: sends the tasks of a group without waiting for each commit.
+1. `worker.py`: the start of a worker, the receipt of a task, and invalid messages.
+2. `settlement.py`: the state of a task, the finishing of its job, and the report of its outcome.
+3. `request.py`: each way in which a task ends: time limits, revokes, expiry and lost processes.
+4. `follow_ups.py`: keeps a task's job if its retry, next step or result was not stored.
+5. `pools.py`: makes sure that the worker learns the outcome of each task that has run.
+6. `backend.py`: stores results, and waits for them.
+7. `chords.py`: records the finished members of a chord, and sends its callback.
+8. `endings.py`: finds the results that never arrive if a job is dead, cancelled or expired.
+9. `groups.py`: sends the tasks of a group without waiting for each commit.
+10. `read_ahead.py`: checks the earlier tasks of a workflow in batches, and tolerates outages.
+11. `remote_control.py`: `inspect scheduled`, and the revoked tasks for a starting worker.
+12. `settings.py`: applies the recommended settings, and warns of settings that can lose tasks.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raftd.client.brokers.versions import check_imports
 
 with check_imports("celery"):
     import_module("raftd.celery.groups")
-    import_module("raftd.celery.signals")
+    import_module("raftd.celery.worker")
     from raftd.celery.settings import configure
 
 __all__ = ["configure"]

@@ -14,7 +14,7 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.result import GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
-from raftd.celery import endings, read_ahead, signals  # noqa: F401 - `signals` marks follow-up puts
+from raftd.celery import endings, read_ahead
 from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, FinishedMember, abandon_on_error
 from raftd.celery.settings import NAMESPACE_SETTING, check_namespace
 from raftd.client import Client, RaftdError, Refused, ResultGone, TooLarge

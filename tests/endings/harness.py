@@ -50,7 +50,7 @@ _CELERY = (
     "celery.worker.components celery.app.amqp celery.app.control celery.concurrency.prefork "
     "celery.events.state cffi.cparser"
 )
-_CELERY_ON_RAFTD = f"{_CELERY} raftd.kombu raftd.celery.backend raftd.celery.scheduled"
+_CELERY_ON_RAFTD = f"{_CELERY} raftd.kombu raftd.celery.backend raftd.celery.remote_control"
 _CELERY_ON_REDIS = f"{_CELERY} kombu.transport.redis celery.backends.redis"
 
 

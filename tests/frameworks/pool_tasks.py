@@ -75,19 +75,22 @@ def poll(task):
 def stall_acknowledgements_of_the_loop():
     """Let the event loop take each acknowledgement that is left to it, and never send it."""
     request, channel = map(resolve_name, ("celery.worker.request:Request", "raftd.kombu.channel"))
-    acknowledge, delete = request.acknowledge, channel.delete_reported
+    initialize, delete = request.__init__, channel.delete_reported
 
-    def acknowledge_and_yield(self):
-        acknowledge(self)
-        while self.message.channel.find_job(self.message.delivery_tag):
-            time.sleep(0.01)  # the loop runs in another thread
+    def initialize_request(self, message, on_ack, **options):
+        def pass_to_the_loop_and_yield(*arguments):
+            on_ack(*arguments)
+            while message.channel.find_job(message.delivery_tag):
+                time.sleep(0.01)  # the loop runs in another thread
+
+        initialize(self, message, pass_to_the_loop_and_yield, **options)
 
     def delete_in_the_pool(*arguments, **options):
         if threading.current_thread() is threading.main_thread():
             threading.Event().wait()
         delete(*arguments, **options)
 
-    request.acknowledge, channel.delete_reported = acknowledge_and_yield, delete_in_the_pool
+    request.__init__, channel.delete_reported = initialize_request, delete_in_the_pool
 
 
 if app.conf.get("has_slow_loop"):

@@ -1,27 +1,70 @@
 """Test how a worker finishes the job of a task that does not end normally."""
 
-from contextvars import copy_context
-from unittest.mock import ANY, MagicMock, Mock
+from contextlib import suppress
+from pickle import dumps, loads
+from threading import Lock
+from unittest.mock import ANY, Mock, patch
 from warnings import catch_warnings
 
 import pytest
 
-from raftd.client import Client, TubeFull
+from raftd.client import TubeFull
 from raftd.client.brokers.follow_ups import current_attempt, record_errors
+from raftd.schema.operations import Bury, Fail
 
 celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
 gevent = pytest.importorskip("gevent", reason="requires gevent: pip install gevent")
 
 
-def receive(trace):
+def receive(trace, callbacks=None, **options):
     from celery.contrib.testing.mocks import TaskMessage
     from celery.worker.request import Request
 
-    from raftd.celery.acknowledgements import add_acknowledgements
+    from raftd.celery.request import extend_request
 
     app = celery.Celery(set_as_current=False)
-    task = app.task(trace, acks_late=True, shared=False)
-    return add_acknowledgements(Request)(TaskMessage(task.name), app=app, task=task)
+    task = app.task(trace, acks_late=True, shared=False, **options)
+    message = TaskMessage(task.name, callbacks=callbacks)
+    message.channel.find_job.return_value = Mock(id=1, key=(1, 2), expired=False)
+    message.delivery_info, message.properties = {}, {}
+    request = type("Request", (Request,), {})(message, app=app, task=task)
+    extend_request(request)
+    return request
+
+
+def run_in_pool(request):
+    """Run a task in this process, but pickle its outcome as `prefork` does."""
+    from celery.concurrency import prefork
+    from celery.concurrency.base import apply_target
+
+    from raftd.celery.pools import correct_pool
+
+    def apply(target, *arguments, **options):
+        apply_target(lambda *values: loads(dumps(target(*values))), *arguments, **options)
+
+    pool = prefork.TaskPool(1, app=request.app)
+    pool.on_apply = apply
+    correct_pool(pool)
+    with (
+        patch("celery.app.trace.current_app", Mock(_get_current_object=lambda: request.app)),
+        catch_warnings(action="ignore"),  # Celery warns of an exception in a handler
+    ):
+        request.execute_using_pool(pool)
+
+
+def find_verdict(request):
+    """Return the operation that has finished the job of a task before its acknowledgement."""
+    channel, job = request.message.channel, request.raftd.job
+    calls = [call for call in channel.method_calls if call[0].startswith(("finish", "basic_"))]
+    (name, (_, verdict), _), _ = calls
+    assert name == "finish"
+    verdict(job, wait=False)
+    return job._apply.call_args.args[0]
+
+
+def publish(*arguments):
+    with record_errors():
+        raise TubeFull("the tube is full")
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
@@ -56,30 +99,65 @@ def test_task_finishes_if_its_pool_cannot_cancel_it():
 
 @pytest.mark.parametrize("retry_id", [0, 9])
 @pytest.mark.parametrize("place", ["body", "on_retry"])
-def test_task_does_not_run_again_if_its_retry_is_stored(monkeypatch, place, retry_id):
-    from celery.app.trace import build_tracer
-
-    from raftd.celery import signals
-
-    def publish(*arguments):
-        with record_errors():
-            raise TubeFull("the tube is full")
-
+def test_task_does_not_run_again_if_its_retry_is_stored(place, retry_id):
     def run():
         current_attempt.get().retry_id = retry_id
         if place == "body":
             publish()
         raise celery.exceptions.Retry
 
-    monkeypatch.setattr(signals, "persist", persist := Mock())
-    app = celery.Celery(set_as_current=False)
-    app.connection_for_read = MagicMock()
-    task = app.task(run, acks_late=True, shared=False, on_retry=publish)
-    request = {"id": "task", "properties": {"raftd_job": signals._JobKey(1, 2)}}
-    with catch_warnings(action="ignore"):  # Celery warns of an exception in a handler
-        copy_context().run(build_tracer(task.name, task, app=app), "task", (), {}, request)
-    ((_, finish),) = (call.args for call in persist.call_args_list)
-    assert finish.func == (Client.bury if retry_id else signals.fail_job)
+    run_in_pool(request := receive(run, on_retry=publish))
+    assert isinstance(find_verdict(request), Bury if retry_id else Fail)
+
+
+@pytest.mark.parametrize(("place", "operation"), [("body", Fail), ("on_failure", Bury)])
+def test_job_is_kept_if_the_exception_of_its_task_cannot_be_pickled(place, operation):
+    def run():
+        try:
+            publish()
+        except TubeFull:
+            if place == "body":
+                raise celery.exceptions.Reject(Lock()) from None
+            raise
+
+    def on_failure(*arguments):
+        raise KeyError(Lock())
+
+    run_in_pool(request := receive(run, [{"task": "next"}], on_failure=on_failure))
+    assert isinstance(find_verdict(request), operation)
+
+
+@pytest.mark.parametrize("can_store", [True, False])
+def test_task_is_buried_at_its_hard_time_limit_even_if_its_failure_is_not_stored(can_store):
+    from billiard.einfo import ExceptionInfo
+
+    def trace():
+        raise celery.exceptions.TimeLimitExceeded(1)
+
+    request = receive(trace)
+    request.task.backend = Mock()
+    request.task.backend.mark_as_failure.side_effect = None if can_store else OSError
+    request.execute_using_pool(Mock())
+    try:
+        trace()
+    except celery.exceptions.TimeLimitExceeded:
+        with suppress(OSError):  # `prefork` calls both, and logs their errors
+            request.on_failure(ExceptionInfo())
+    with suppress(OSError):
+        request.on_timeout(False, 1)
+    assert find_verdict(request).error.startswith("TimeLimitExceeded")
+
+
+def test_terminated_task_is_acknowledged_before_its_process_ends():
+    def trace():
+        pytest.fail("the pool is a mock")
+
+    request, pool = receive(trace), Mock()
+    request.execute_using_pool(pool)
+    request.on_accepted(1, 0)
+    assert not request.message.channel.basic_ack.called
+    request.terminate(pool)
+    request.message.channel.basic_ack.assert_called_once()
 
 
 @pytest.mark.parametrize("name", ["WorkerShutdown", "WorkerTerminate"])
@@ -92,7 +170,7 @@ def test_task_that_stops_its_worker_is_a_failed_attempt(name):
         raise getattr(celery.exceptions, name)
 
     request, pool = receive(trace), Mock(on_apply=apply_target)
-    correct_pool(Mock(pool=pool))
+    correct_pool(pool)
     with pytest.raises(SystemExit):
         pool.on_apply(trace, callback=request.on_success, accept_callback=request.on_accepted)
     message = request.message
@@ -110,7 +188,7 @@ def test_task_that_is_terminated_while_it_waits_in_its_pool_is_requeued(error):
 
     request = receive(trace)
     pool = Mock(on_apply=apply_target, terminate_job=Mock(side_effect=error))
-    correct_pool(Mock(pool=pool))
+    correct_pool(pool)
     request.terminate(pool)
     with pytest.raises(error):
         pool.on_apply(trace, callback=request.on_success, accept_callback=request.on_accepted)

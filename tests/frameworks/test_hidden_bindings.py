@@ -10,7 +10,7 @@ celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raf
 
 from kombu import Connection, Exchange, Queue  # noqa: E402
 
-from raftd.celery import mingle  # noqa: E402
+from raftd.celery import remote_control  # noqa: E402
 from raftd.client import Client, NotAuthorized  # noqa: E402
 from raftd.testing.local_cluster import LocalCluster  # noqa: E402
 from tests import forks  # noqa: E402
@@ -96,7 +96,7 @@ def test_events_and_mingle_only_cause_warnings(app, caplog, monkeypatch):
     app.conf.event_exchange = "other.events"
     with app.events.default_dispatcher() as events:
         events.send("worker-heartbeat")
-    monkeypatch.setattr(mingle, "_send_hello", lambda *_: app.control.broadcast("hello"))
-    assert mingle._try_hello(None, None) == {}
+    monkeypatch.setattr(remote_control, "_send_hello", lambda *_: app.control.broadcast("hello"))
+    assert remote_control._try_hello(None, None) == {}
     assert "queues of exchange 'other.events' can be missed" in caplog.text
     assert "could not ask other workers for revoked tasks: cannot find" in caplog.text

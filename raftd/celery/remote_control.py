@@ -1,6 +1,8 @@
-"""The delayed tasks that a worker reports for `inspect scheduled`.
+"""Two uses of Celery's remote control: `inspect scheduled`, and mingle.
 
-Celery lists only the tasks that wait in the worker. With raftd, they wait in the queue.
+For `inspect scheduled`, Celery lists only the delayed tasks that wait in the worker. With raftd,
+they wait in the queue. Mingle is the step in which a starting worker asks the other workers for the
+revoked tasks. Celery enables it only for the transports that it knows.
 """
 
 from __future__ import annotations
@@ -12,13 +14,17 @@ from math import inf
 from time import monotonic
 from typing import Any
 
+from celery.utils.collections import AttributeDict
 from celery.worker import control
+from celery.worker.consumer import Consumer, Mingle
 from celery.worker.request import Request
+from kombu import Consumer as TaskConsumer
 from kombu.utils.json import loads
 
 from raftd.client import Client, JobInfo, RaftdError
 from raftd.client.brokers.bounded_client import BoundedClient
 from raftd.client.calls import jobs as job_calls
+from raftd.client.errors import NO_ROOM_ERRORS, NotAuthorized
 
 log = logging.getLogger("raftd.celery")
 
@@ -28,16 +34,31 @@ _SEARCH_S = 0.5
 _MAX_BYTES = 500_000
 #: The priority that Celery's timer gives to all delayed tasks.
 _TIMER_PRIORITY = 6
+_send_hello = Mingle.send_hello
 
 
-def extend_command() -> None:
-    """Replace Celery's command for all workers of this process, unless the program has done so."""
+def extend_remote_control() -> None:
+    """Extend all workers of this process. A command that the program has replaced is kept."""
+    Mingle.compatible_transports.add("raftd")
+    Mingle.send_hello = _try_hello
     for name in ("scheduled", "dump_schedule"):
         if control.Panel.data[name] is control.scheduled:
             control.Panel.data[name] = _list_scheduled
 
 
-def _list_scheduled(state: Any, **options: Any) -> list[dict[str, Any]]:
+def _try_hello(step: Mingle, consumer: Consumer) -> dict[str, object]:
+    """Return the replies of the other workers, or none if the request lacks room or a right.
+
+    Celery would exit on the error, and the backlog would remain without a worker.
+    """
+    try:
+        return _send_hello(step, consumer)
+    except (*NO_ROOM_ERRORS, NotAuthorized) as error:
+        log.warning("could not ask other workers for revoked tasks: %s", error)
+        return {}
+
+
+def _list_scheduled(state: AttributeDict, **options: Any) -> list[dict[str, object]]:
     tasks, consumer = control.scheduled(state, **options), state.consumer.task_consumer
     if consumer is None or state.consumer.connection.transport.driver_type != "raftd":
         return tasks
@@ -71,7 +92,7 @@ def _find_delayed(client: Client, tubes: list[str]) -> Iterator[JobInfo]:
                 yield from (job for job in jobs if job.id < end)
 
 
-def _describe(state: Any, consumer: Any, job: JobInfo) -> dict[str, Any]:
+def _describe(state: AttributeDict, consumer: TaskConsumer, job: JobInfo) -> dict[str, object]:
     channel = consumer.channel
     message = channel.Message(loads(job.body), channel=channel, accept=consumer.accept)
     request = Request(message, app=state.app, hostname=state.hostname)
