@@ -8,7 +8,6 @@ from weakref import WeakSet
 
 from raftd.client.blocking import Client
 from raftd.client.calls import arguments
-from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.puts import PRIORITY
 from raftd.limits import MAX_COPIED_BYTES, MAX_CREDIT
 from raftd.schema import operations
@@ -59,11 +58,6 @@ def to_failure(job: operations.JobAndToken, error: str, lacks_room: bool) -> ope
     """Return the operation that requeues a task that could not publish a message."""
     text = arguments.error(error)
     return operations.Fail([job], error=text, default_backoff=True, lacks_room=lacks_room)
-
-
-def fail_job(client: Client, id: int, token: int, error: str, lacks_room: bool) -> None:
-    """Requeue such a task if another client has reserved its job. Raises StaleToken."""
-    client._call(job_calls.change(to_failure((id, token), error, lacks_room)))
 
 
 def shared_client(url: str | None, number: int = 0) -> Client:
