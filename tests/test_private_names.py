@@ -14,6 +14,7 @@ import re
 import sys
 from collections import defaultdict
 from importlib.machinery import PathFinder
+from importlib.metadata import version
 
 import pytest
 
@@ -69,12 +70,12 @@ USED = [
             "_store_result",
         ),
     ),
-    ("raftd.celery.backend", "celery.result:AsyncResult", ("_cache", "_maybe_set_cache")),
     (
-        "raftd.celery.read_ahead",
+        "raftd.celery.backend",
         "celery.result:AsyncResult",
-        ("_cache", "_maybe_reraise_parent_error"),
+        ("_cache", "_maybe_reraise_parent_error", "_maybe_set_cache"),
     ),
+    ("raftd.celery.groups", "celery.result:AsyncResult", ("_cache",)),
     ("raftd.celery.groups", "celery.canvas:group", ("_apply_tasks",)),
     ("raftd.celery.settings", "celery.app:defaults", ("_TO_OLD_KEY",)),
     ("raftd.celery.settlement", "celery.worker.request:Request", ("_on_ack",)),
@@ -97,6 +98,8 @@ MISSING = {
     for module in MODULES
     if module.split(".")[1:2] == [name]
 }
+if "raftd.celery" not in MISSING and not re.match(r"5\.[3-6]\.", version("celery")):
+    USED.append(("raftd.celery.request", "celery.worker.request:Request", ("_success_was_stored",)))
 #: Names with an underscore that the manual of Python documents.
 DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_replace", "_value_"}
 

@@ -18,10 +18,9 @@ Read the files in this order:
 6. `backend.py`: stores results, and waits for them.
 7. `chords.py`: records the finished members of a chord, and sends its callback.
 8. `endings.py`: finds the results that never arrive if a job is dead, cancelled or expired.
-9. `groups.py`: sends the tasks of a group without waiting for each commit.
-10. `read_ahead.py`: checks the earlier tasks of a workflow in batches, and tolerates outages.
-11. `remote_control.py`: `inspect scheduled`, and the revoked tasks for a starting worker.
-12. `settings.py`: applies the recommended settings, and warns of settings that can lose tasks.
+9. `groups.py`: sends the tasks of a group, and checks their states, in batches.
+10. `remote_control.py`: `inspect scheduled`, and the revoked tasks for a starting worker.
+11. `settings.py`: applies the recommended settings, and warns of settings that can lose tasks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A Celery result backend (docs/reference/framework-behavior.md: Results)."""
+"""A Celery result backend (docs/reference/framework-behavior.md: Results).
+
+The state of each task is a value in a `ResultStore`, which notifies its readers. In an outage, the
+requests of a worker wait for the cluster, and those of other programs raise OperationalError.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +14,19 @@ from functools import partial
 from typing import Any, TypeVar
 
 from celery import exceptions, states
+from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
-from celery.result import GroupResult, ResultSet
+from celery.canvas import Signature
+from celery.result import AsyncResult, GroupResult, ResultSet
+from kombu import Producer
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
-from raftd.celery import endings, read_ahead
+from raftd.celery import endings, groups
 from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, FinishedMember, abandon_on_error
+from raftd.celery.endings import Meta
 from raftd.celery.settings import NAMESPACE_SETTING, check_namespace
 from raftd.client import Client, RaftdError, Refused, ResultGone, TooLarge
-from raftd.client.brokers.batches import Steps, run_steps
+from raftd.client.brokers.batches import run_steps
 from raftd.client.brokers.bounded_client import bound_outside_worker
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, name_action, persist
 from raftd.client.brokers.kombu_errors import as_operational_errors
@@ -32,7 +40,6 @@ from raftd.client.url_parameters import without_secrets
 log = logging.getLogger("raftd.celery")
 
 T = TypeVar("T")
-Meta = dict[str, Any]
 
 #: Minimum time in seconds for which a chord keeps its finished members. Unlike with Redis, later
 #: members do not extend that time.
@@ -41,6 +48,13 @@ _MIN_CHORD_S = 7 * 86_400
 EVICTED = "EVICTED"
 #: The fields that a task's state loses, in this order, until it fits in a job.
 _OPTIONAL_FIELDS = ("children", "args", "kwargs", "traceback")
+_reraise_parent_error = AsyncResult._maybe_reraise_parent_error
+
+
+def _check_earlier_tasks(result: AsyncResult) -> None:
+    """Raise the error of an earlier task of a workflow. In an outage, let `get()` start to wait."""
+    with suppress(*CONNECTION_ERRORS):
+        _reraise_parent_error(result)
 
 
 class _WorkerAttempt(TaskAttempt):
@@ -86,8 +100,8 @@ class RaftdBackend(KeyValueStoreBackend):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        read_ahead.extend_results(self.app.AsyncResult)
-        read_ahead.extend_groups(self.app.GroupResult)
+        self.app.AsyncResult._maybe_reraise_parent_error = _check_earlier_tasks
+        groups.enable_read_ahead(self.app.GroupResult)
         transport_options = self.app.conf.get("result_backend_transport_options") or {}
         default = self.app.conf.get(NAMESPACE_SETTING, DEFAULT_NAMESPACE)
         self._namespace = check_namespace(transport_options.get("namespace", default))
@@ -117,7 +131,7 @@ class RaftdBackend(KeyValueStoreBackend):
         """Return the result of `call`. A task waits for the cluster."""
         return persist(self._client, call)
 
-    def prepare_expires(self, value: Any, type: Any = None) -> Any:
+    def prepare_expires(self, value: object, type: type[float] | None = None) -> float | None:
         """Return a time to live in seconds. As with Redis, the setting can be a number as text."""
         found = super().prepare_expires(value)
         try:
@@ -157,11 +171,11 @@ class RaftdBackend(KeyValueStoreBackend):
         self,
         task_id: str,
         result: Any,
-        request: Any = None,
+        request: Context = None,
         store_result: bool = True,
         state: str = states.SUCCESS,
     ) -> None:
-        """Store a result. The outcome of a chord's member shares the commit of a first state."""
+        """Store a result. A chord records its member in the same round trip, if possible."""
         is_member = request and request.chord and request.group and request.id
         if not (is_member and store_result) or request.ignore_result:
             super().mark_as_done(task_id, result, request, store_result, state)
@@ -176,7 +190,7 @@ class RaftdBackend(KeyValueStoreBackend):
         result: Any,
         state: str,
         traceback: str | None = None,
-        request: Any = None,
+        request: Context = None,
         member: FinishedMember | None = None,
         **options: Any,
     ) -> Any:
@@ -206,10 +220,8 @@ class RaftdBackend(KeyValueStoreBackend):
         value, state = ensure_bytes(self.encode(meta)), meta["status"]
         if state == states.SUCCESS and not self.app.conf.task_track_started:
             key, ttl_s = self._to_key(task_id), self.expires or None
-            steps: list[Callable[[], Steps[Any]]] = [
-                partial(self._values.adding, key, value, ttl_s)
-            ]
-            steps += [] if member is None else [member.recording]
+            add = partial(self._values.adding, key, value, ttl_s)
+            steps = (add,) if member is None else (add, member.recording)
             if self._persist(lambda: run_steps(self._client, *(each() for each in steps)))[0]:
                 return
         if self._get_task_meta_for(task_id)["status"] != states.SUCCESS:
@@ -241,8 +253,8 @@ class RaftdBackend(KeyValueStoreBackend):
     def _to_header_key(self, group_id: str) -> str:
         return self.get_key_for_chord(group_id).decode()
 
-    def on_task_call(self, producer: Any, task_id: str) -> Meta:
-        """Arrange that the put of the task that is being sent has notices."""
+    def on_task_call(self, producer: Producer, task_id: str) -> Meta:
+        """Make the put of the task that is being sent name the results that depend on it."""
 
         def announce(task_ids: list[str], group_ids: list[str]) -> None:
             keys = list(map(self._to_key, task_ids)), list(map(self._to_header_key, group_ids))
@@ -265,7 +277,7 @@ class RaftdBackend(KeyValueStoreBackend):
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> Meta:
         flush_batch()  # a generator must not wait for a task of its group that was rejected
-        if (meta := read_ahead.take_state(task_id)) is not None:
+        if (meta := groups.take_state(task_id)) is not None:
             return meta
         return self._add_endings({task_id: super().get_task_meta(task_id, cache)})[task_id]
 
@@ -346,10 +358,10 @@ class RaftdBackend(KeyValueStoreBackend):
         if pending:
             raise exceptions.TimeoutError("The operation timed out.")
 
-    def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
+    def iter_native(self, result: ResultSet, **options: Any) -> Iterator[tuple[str, Any]]:
         """Yield the results of a group. Each member keeps its result, and calls its callbacks."""
         self._ensure_not_eager()
-        waiting: defaultdict[str, list[Any]] = defaultdict(list)
+        waiting: defaultdict[str, list[AsyncResult]] = defaultdict(list)
         for member in result.results:
             if isinstance(member, ResultSet):
                 yield member.id, member.results
@@ -367,7 +379,7 @@ class RaftdBackend(KeyValueStoreBackend):
     ) -> Meta:
         return dict(self.get_many([task_id], timeout, *args, **options))[task_id]
 
-    def wait_for_pending(self, result: Any, on_message: Any = None, **options: Any) -> Any:
+    def wait_for_pending(self, result: AsyncResult, on_message: Any = None, **options: Any) -> Any:
         if on_message is not None:  # the base class rejects it
             self.wait_for(result.id, on_message=on_message, **options)
         return super().wait_for_pending(result, **options)
@@ -380,7 +392,9 @@ class RaftdBackend(KeyValueStoreBackend):
         return ChordState(self._client, self._namespace, self._to_header_key(group_id), ttl_s)
 
     @as_operational_errors()
-    def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **options: Any) -> None:
+    def apply_chord(
+        self, header_result_args: tuple[str, Any], body: Signature, **options: Any
+    ) -> None:
         """Start a chord. If its header has nested groups, store their structure."""
         group_id, results = header_result_args
         task = self.app.current_worker_task
@@ -407,13 +421,13 @@ class RaftdBackend(KeyValueStoreBackend):
             flush_batch()
         self._persist(partial(self._chord(group_id).set_size, chord_size))
 
-    def add_to_chord(self, chord_id: str, result: Any) -> None:
+    def add_to_chord(self, chord_id: str, result: AsyncResult) -> None:
         self._persist(partial(self._chord(chord_id).extend, result.id))
 
     @name_action("store the result in its chord")
     def on_chord_part_return(
         self,
-        request: Any,
+        request: Context,
         state: str,
         result: Any,
         member: FinishedMember | None = None,

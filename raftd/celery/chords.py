@@ -5,9 +5,9 @@ twice counts once. The member that completes the set claims the chord, sends the
 marks the chord as ended. If its worker fails in between, the member is redelivered, finds its own
 claim, and sends the callback again with the same idempotency key.
 
-The values of an unfinished chord form a set, which the cluster evicts only as a whole. The first
-member that then finds the set's mark claims the chord in the same way, and fails it. The
-idempotency key names the store of the members, and therefore outlasts evictions.
+The values of an unfinished chord form a *set*. If it needs their space, the cluster drops the whole
+set, and leaves a *mark*. The first member that finds the mark claims the chord in the same way, and
+fails it. The idempotency key names the store of the members, and therefore outlasts evictions.
 
 A chord whose sender fails can never complete. The sender then marks it as *abandoned*, and the
 members that it has sent remove their own values.
@@ -25,9 +25,10 @@ from math import inf
 from typing import Any, NamedTuple, cast
 
 from celery import canvas, exceptions, states
+from celery.app.task import Context
 from celery.backends.base import Backend
-from celery.canvas import maybe_signature
-from celery.result import GroupResult, allow_join_result, result_from_tuple
+from celery.canvas import Signature, maybe_signature
+from celery.result import AsyncResult, GroupResult, allow_join_result, result_from_tuple
 from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
@@ -52,8 +53,6 @@ _UNKNOWN_SIZE = 1 << 62
 #: The part of a chord's key that names its set. The cluster derives the same name from the puts of
 #: released workers.
 _SET_NAME = re.compile("chord-unlock-[^ ;]*")
-
-
 #: The results of some reads, the size of the header or None, and the mark or None.
 _Progress = tuple[list[Any], int | None, str | None]
 
@@ -228,11 +227,11 @@ def abandon_on_error(chord: ChordState) -> None:
     _sent_chords.get([]).append(chord)
 
 
-def _watch_sending(run: Callable[..., Any]) -> Callable[..., Any]:
+def _watch_sending(run: Callable[..., AsyncResult]) -> Callable[..., AsyncResult]:
     """Wrap the method that sends a chord. Celery does not report its errors to the backend."""
 
     @wraps(run)
-    def send(*arguments: Any, **options: Any) -> Any:
+    def send(*arguments: Any, **options: Any) -> AsyncResult:
         previous = _sent_chords.set([])
         try:
             return run(*arguments, **options)
@@ -256,7 +255,7 @@ class FinishedMember:
     """A task of a chord's header that has ended with `state` and `result`."""
 
     def __init__(
-        self, backend: Backend, chord: ChordState, request: Any, state: str, result: Any
+        self, backend: Backend, chord: ChordState, request: Context, state: str, result: Any
     ) -> None:
         self._backend, self._chord, self._request = backend, chord, request
         # A header can repeat a frozen signature.
@@ -283,7 +282,7 @@ class FinishedMember:
             persist(chord.client, partial(chord.end, completion.lacked is not None))
 
 
-def _conclude(backend: Backend, request: Any, completion: ChordCompletion) -> bool:
+def _conclude(backend: Backend, request: Context, completion: ChordCompletion) -> bool:
     """Send the callback, or fail the chord. Return whether the chord has ended."""
     callback = maybe_signature(request.chord, app=backend.app)
     outcomes, key, header, lacked = completion
@@ -302,7 +301,7 @@ def _conclude(backend: Backend, request: Any, completion: ChordCompletion) -> bo
     return True
 
 
-def _unpack(backend: Backend, outcomes: list[bytes]) -> list[Any]:
+def _unpack(backend: Backend, outcomes: list[bytes]) -> list[object]:
     """Return the results in the order of the header. Raises ChordError if a member failed."""
     members = sorted(map(backend.decode, outcomes), key=lambda m: inf if m[0] is None else m[0])
     results = []
@@ -315,14 +314,14 @@ def _unpack(backend: Backend, outcomes: list[bytes]) -> list[Any]:
     return results
 
 
-def _join(backend: Backend, header: bytes, outcomes: list[bytes]) -> list[Any]:
+def _join(backend: Backend, header: bytes, outcomes: list[bytes]) -> list[object]:
     """Return the results in the structure of the header. Raises the error of a failed member.
 
     The results come from the chord's outcomes, because the tasks' own results can be evicted.
     """
     members = {id: (state, result) for _, id, state, result in map(backend.decode, outcomes)}
 
-    def resolve(node: Any) -> Any:
+    def resolve(node: AsyncResult | GroupResult) -> object:
         if isinstance(node, GroupResult):
             return [resolve(child) for child in node.results]
         if node.id not in members:  # the task has not reported to this chord under its id
@@ -339,8 +338,8 @@ def _join(backend: Backend, header: bytes, outcomes: list[bytes]) -> list[Any]:
     ]
 
 
-def _fail(backend: Backend, group_id: str, callback: Any, error: Exception, step: str) -> None:
-    log.error("chord %r has failed: %r", group_id, error)
+def _fail(backend: Backend, group: str, callback: Signature, error: Exception, step: str) -> None:
+    log.error("chord %r has failed: %r", group, error)
     if not isinstance(error, exceptions.ChordError):
         error = exceptions.ChordError(f"{step}: {error!r}")
     backend.chord_error_from_stack(callback, error)

@@ -1,8 +1,9 @@
 """The results that depend on a task's job, and their states if the job ends without a result.
 
-The put of a task names these results in its notices (`raftd/client/brokers/result_links.py`): its
-own, the last of its chain, and the headers of its chords. The results that follow a chord are
-linked to its header.
+No worker stores a result if a job is buried, dies, is cancelled or expires. The put of a task
+therefore names the results that depend on it: its own, the last of its chain, and the headers of
+its chords. If the job ends in such a way, the cluster links them to it, and a reader follows the
+link (`raftd/client/brokers/result_links.py`). The results after a chord are linked to its header.
 """
 
 from __future__ import annotations
@@ -12,10 +13,14 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from celery import exceptions, states
-from celery.result import ResultSet
+from celery.canvas import Signature
+from celery.result import AsyncResult, ResultSet
 from celery.signals import before_task_publish
 
 from raftd.client.brokers.result_links import Ending
+
+#: The stored state of a task, with its result.
+Meta = dict[str, Any]
 
 
 class SentTask(NamedTuple):
@@ -30,7 +35,7 @@ class SentTask(NamedTuple):
 sent_task: ContextVar[SentTask | None] = ContextVar("raftd_sent_task", default=None)
 
 
-def _sending_began(body: Any, headers: dict[str, Any], **options: Any) -> None:
+def _sending_began(body: Any, headers: dict[str, object], **_: object) -> None:
     task = sent_task.get()
     fields, workflow = (body, body) if isinstance(body, dict) else (headers, body[2])  # protocol 1
     if task is None or task.id != fields.get("id"):
@@ -45,11 +50,11 @@ def _sending_began(body: Any, headers: dict[str, Any], **options: Any) -> None:
 before_task_publish.connect(_sending_began)
 
 
-def _find_options(signature: dict[str, Any]) -> dict[str, Any]:
+def _find_options(signature: Signature) -> dict[str, Any]:
     return signature.get("options") or {}
 
 
-def _find_last_steps(signature: dict[str, Any]) -> list[dict[str, Any]] | None:
+def _find_last_steps(signature: Signature) -> list[Signature] | None:
     """Return the signatures with which a workflow ends, or None if it is a single task."""
     kind = signature.get("subtask_type")
     if chain := _find_options(signature).get("chain"):  # in reverse order
@@ -61,7 +66,7 @@ def _find_last_steps(signature: dict[str, Any]) -> list[dict[str, Any]] | None:
     return None
 
 
-def find_last_ids(signature: dict[str, Any]) -> Iterator[str]:
+def find_last_ids(signature: Signature) -> Iterator[str]:
     """Yield the ids of the tasks with which a frozen workflow ends."""
     steps = _find_last_steps(signature)
     if steps is None and (id := _find_options(signature).get("task_id")):
@@ -70,7 +75,7 @@ def find_last_ids(signature: dict[str, Any]) -> Iterator[str]:
         yield from find_last_ids(step)
 
 
-def _find_chord_ids(signature: dict[str, Any]) -> Iterator[str]:
+def _find_chord_ids(signature: Signature) -> Iterator[str]:
     """Yield the group ids of the chords that wait for the end of a workflow, innermost first."""
     options = _find_options(signature)
     if options.get("chord") and options.get("group_id"):
@@ -80,13 +85,13 @@ def _find_chord_ids(signature: dict[str, Any]) -> Iterator[str]:
         yield from _find_chord_ids(step)
 
 
-def flatten(results: Iterable[Any]) -> Iterator[Any]:
+def flatten(results: Iterable[AsyncResult | ResultSet]) -> Iterator[AsyncResult]:
     """Yield the results of the tasks in nested groups."""
     for result in results:
         yield from flatten(result.results) if isinstance(result, ResultSet) else [result]
 
 
-def to_meta(task_id: str, ending: Ending) -> dict[str, Any]:
+def to_meta(task_id: str, ending: Ending) -> Meta:
     """Return the state of a task whose job has ended without a result."""
     errors = {"dead": exceptions.TaskError, "member": exceptions.ChordError}
     error = errors.get(ending.cause, exceptions.TaskRevokedError)(ending.text)

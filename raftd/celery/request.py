@@ -76,7 +76,7 @@ class JobRequest(Request):
         """Handle the return of a task from the pool, even if the task has failed."""
         state = self.raftd
         if isinstance(result, AttemptEnd):
-            result, state.retry_id, state.verdict = result
+            state.retry_id, state.verdict, result = result.retry_id, result.verdict, result.result
         if state.is_cancelled and result == _KILLED:
             return  # the job is released when the channel closes
         try:

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import logging
 import re
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from celery import Celery, signals
 from celery.app.defaults import _TO_OLD_KEY
+from celery.app.utils import Settings
 from celery.exceptions import ImproperlyConfigured
+from celery.worker import WorkController
 
 from raftd.client.url import parse_addresses, url_or_default
 from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
@@ -57,7 +58,7 @@ def configure(app: Celery, url: str | None = None, *, namespace: str | None = No
         check_namespace(namespace)
     _arguments[app] = url, namespace
 
-    def apply_early() -> dict[str, Any]:
+    def apply_early() -> dict[str, object]:
         _apply(app)
         return {}
 
@@ -76,7 +77,7 @@ def check_namespace(namespace: object) -> str:
     return namespace
 
 
-def _configuration_loaded(sender: Celery, **options: Any) -> None:
+def _configuration_loaded(sender: Celery, **_: object) -> None:
     if sender in _arguments:
         _apply(sender)
 
@@ -102,14 +103,14 @@ def _apply(app: Celery) -> dict[str, str]:
     return keys
 
 
-def _find_broker(conf: Any) -> str | None:
+def _find_broker(conf: Settings) -> str | None:
     """Return the first URL of the broker, or None unless the broker is raftd."""
     urls = conf.broker_url or ""
     url = urls.partition(";")[0] if isinstance(urls, str) else urls[0]
     return url if url.startswith((SCHEME, SECURE_SCHEME)) else None
 
 
-def _worker_created(sender: Any, **options: Any) -> None:
+def _worker_created(sender: WorkController, **_: object) -> None:
     """Store the settings as changes, because a spawned pool process receives no defaults."""
     if (app := sender.app) in _arguments:
         app.conf.update({key: app.conf[name] for name, key in _apply(app).items()})
