@@ -60,7 +60,7 @@ def echo(value):
 
 def sleep():
     started_s = time.monotonic()
-    time.sleep(0.1)
+    time.sleep(0.1)  # the work of the measured task
     return started_s, time.monotonic()
 
 

@@ -300,6 +300,7 @@ def interrupt_wait(withheld, handler):
         os.kill(os.getpid(), signal.SIGUSR1)
 
     previous = signal.signal(signal.SIGUSR1, lambda *_: handler())
+    # The put is withheld shortly before the main thread blocks, and nothing signals that moment.
     (timer := Timer(0.1, send_signal)).start()
     try:
         yield
