@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from twisted.logger import Logger
 
 from raftd.common.addresses import is_loopback
-from raftd.common.clock import Clock
+from raftd.common.clock import Clock, DelayedCall
 from raftd.server.reply_budget import ReplyBudget, ReplyConnection
 from raftd.server.runtime.reactor import find_call_soon
 from raftd.server.runtime.sockets import source_key
@@ -144,7 +144,7 @@ class ConnectionLimiter:
         #: Unauthenticated connections and when each was opened or last sent a request, oldest
         #: first.
         self._unauthenticated: OrderedDict[UnauthenticatedConnection, float] = OrderedDict()
-        self._login_check_timer: Any = None
+        self._login_check_timer: DelayedCall | None = None
         self._required_after_s = 0.0  # the last time at which authentication was not required
         self.refusal_log = RefusalLog(clock)
         #: The number of failed logins, and of refused requests and connections, by listener and

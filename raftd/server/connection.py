@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from raftd.common.clock import Clock, Reactor
+from raftd.common.clock import Clock, DelayedCall, Reactor, cancel_if_active
 from raftd.limits import WRITE_BUFFER_BYTES
 from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.node import Node
@@ -129,11 +129,11 @@ class ClientConnection(Protocol, ABC):
         self._bytes_in_flight = 0
         self._written = 0  # total bytes passed to the transport
         self._sent_at_last_check = 0  # total bytes sent as of the last progress check
-        self._progress_timer: Any = None
+        self._progress_timer: DelayedCall | None = None
         self._stalled_s = 0.0  # time for which the client has not read any data
         self._max_stall_s = 0.0  # the client's own limit, which can extend `_no_progress_s`
         self._reply_count = 0
-        self._reply_timer: Any = None
+        self._reply_timer: DelayedCall | None = None
         self._state = ConnectionState.OPEN
         #: Whether the connection ends because its client has closed it or has stopped responding.
         self._has_client_left = False
@@ -320,9 +320,8 @@ class ClientConnection(Protocol, ABC):
         self._limiter.cancel_login_timeout(self)
         self._limiter.release(self.host)
         self.authentication.log_out(self)
-        for timer in (self._progress_timer, self._reply_timer):
-            if timer is not None:
-                timer.cancel()
+        cancel_if_active(self._progress_timer)
+        cancel_if_active(self._reply_timer)
         self._progress_timer = self._reply_timer = None
         self._discard_unsent_jobs(is_client_gone=True)  # unless `abort` has already done this
         self.session.close()

@@ -14,7 +14,7 @@ from typing import Any
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from raftd.common.clock import Clock
+from raftd.common.clock import Clock, cancel_if_active
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES
 
 #: Maximum number of open connections. Above this limit, the oldest is closed, so that idle clients
@@ -55,8 +55,7 @@ class _Probe(Protocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.factory.probes.remove(self)
-        if self._timeout.active():
-            self._timeout.cancel()
+        cancel_if_active(self._timeout)
 
 
 class HealthFactory(Factory):

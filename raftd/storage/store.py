@@ -11,11 +11,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftd.common.clock import Clock
+from raftd.common.clock import Clock, DelayedCall
 from raftd.common.histogram import LATENCIES, Histogram
 from raftd.common.note import Note
 from raftd.limits import LIMITS, Limits
@@ -149,8 +149,8 @@ class Store:
         self._unmeasured_bytes = 0
         self._is_last_batch_sealed = True
         self._last_batch_s = 0.0
-        self._seal_call: Any = None
-        self._record_call: Any = None
+        self._seal_call: DelayedCall | None = None
+        self._record_call: DelayedCall | None = None
         # The numbers of the damaged segments, including those that have been purged since.
         self._damaged_segments: set[int] = set()
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from raftd.common.clock import DelayedCall, cancel_if_active
 from raftd.jobs.capacity import framework_results
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import JobState, Value
@@ -82,7 +83,7 @@ class _JobWait:
     job: Awaited
     get_readable: Callable[[], Container[str]]
     done: Done
-    timer: Any = None
+    timer: DelayedCall | None = None
 
     @property
     def subject(self) -> _Subject:
@@ -183,8 +184,7 @@ class JobWaits:
 
     def _unregister(self, wait: _JobWait) -> None:
         """Stop checking the job of `wait`."""
-        if wait.timer is not None and wait.timer.active():
-            wait.timer.cancel()
+        cancel_if_active(wait.timer)
         wait.timer = None
         waits = self.by_job.get(wait.subject, {})
         waits.pop(wait, None)

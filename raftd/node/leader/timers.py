@@ -6,9 +6,8 @@ Log time advances only with new entries, so the leader appends an empty entry wh
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
-from raftd.common.clock import Clock
+from raftd.common.clock import Clock, DelayedCall
 from raftd.jobs.machine import StateMachine
 from raftd.node.leader.proposals import can_propose, try_propose
 from raftd.raft.core import Raft
@@ -25,7 +24,7 @@ class TimerProposals:
         self._raft = raft
         self._clock = clock
         self._wake = wake
-        self._timer_call: Any = None
+        self._timer_call: DelayedCall | None = None
         self._timer_call_at_ms = 0
 
     def stop(self) -> None:

@@ -10,7 +10,7 @@ from collections import Counter
 from typing import Any, Protocol
 
 from raftd.common.addresses import is_loopback
-from raftd.common.clock import Reactor
+from raftd.common.clock import DelayedCall, Reactor
 from raftd.common.passwords import hash_token
 from raftd.node.node import Node
 from raftd.pki.uris import find_node, find_user
@@ -55,7 +55,7 @@ class Authentication:
         self._logged_in: dict[Permissions, dict[LoggedInConnection, None]] = {}
         self._logins: dict[LoggedInConnection, tuple[Permissions, str]] = {}  # with the user's name
         self._connections: Counter[str] = Counter()  # by user
-        self._login_check_timer: Any = None
+        self._login_check_timer: DelayedCall | None = None
 
     def log_in(self, node: Node, login: Login, connection: LoggedInConnection) -> bool:
         """Count the connection against its user's quota. Return False if the quota is exceeded.

@@ -6,14 +6,14 @@ import hmac
 import secrets
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
-from raftd.common.clock import Reactor
+from raftd.common.clock import DelayedCall, Reactor, cancel_if_active
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MAX_LOGIN_RECORDS, PASSWORD_TIMEOUT_S, SALT_BYTES
@@ -58,7 +58,7 @@ class PasswordQueue:
         #: Waiting attempts by source address. New addresses are appended and a served address moves
         #: to the front. Among addresses with equal failure counts, the last is served first.
         self._passwords: OrderedDict[str, deque[_Attempt]] = OrderedDict()
-        self._next_check_timer: Any = None  # runs when the next attempt is allowed
+        self._next_check_timer: DelayedCall | None = None  # runs when the next attempt is allowed
         self._is_hashing = False
         #: The `_fast_hash` and the digest of the last password, by user and source address.
         self._digests: OrderedDict[str, tuple[bytes, bytes]] = OrderedDict()
@@ -129,8 +129,7 @@ class PasswordQueue:
 
     def _hash_next(self) -> None:
         """Start hashing the next eligible attempt's password, unless a hash is in progress."""
-        if self._next_check_timer is not None and self._next_check_timer.active():
-            self._next_check_timer.cancel()
+        cancel_if_active(self._next_check_timer)
         self._drop_stale_attempts()
         if self._is_hashing or not self._passwords:
             return

@@ -13,7 +13,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from raftd.common.clock import Clock, Reactor
+from raftd.common.clock import Clock, Reactor, cancel_if_active
 from raftd.common.note import Note
 from raftd.config import Config, TlsMode
 from raftd.errors import FrameError
@@ -91,8 +91,7 @@ class JoinProtocol(Protocol):
             self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        if self._timeout.active():
-            self._timeout.cancel()
+        cancel_if_active(self._timeout)
         if is_secure(self.transport):
             from raftd.server.tls.transport import describe_tls_failure
 

@@ -13,7 +13,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from raftd.common.addresses import format_address
-from raftd.common.clock import Clock
+from raftd.common.clock import Clock, DelayedCall, cancel_if_active
 from raftd.errors import FrameError
 from raftd.limits import (
     CLIENT_HELLO_TIMEOUT_S,
@@ -49,7 +49,7 @@ class HelloProtocol(ClientConnection):
         super().__init__(node, clock, limiter)
         self._decoder = FrameDecoder()
         self._greeted = False
-        self._hello_timeout: Any = None
+        self._hello_timeout: DelayedCall | None = None
         self._level = 0  # the feature level that the client supports
 
     def connectionMade(self) -> None:
@@ -220,8 +220,7 @@ class HelloProtocol(ClientConnection):
         self._hello_timeout = self._clock.callLater(timeout_s, self._hello_timed_out)
 
     def _stop_waiting_for_hello(self) -> None:
-        if self._hello_timeout is not None and self._hello_timeout.active():
-            self._hello_timeout.cancel()
+        cancel_if_active(self._hello_timeout)
 
     def _hello_timed_out(self) -> None:
         if self._is_queued:  # the hello may have been received but not handled

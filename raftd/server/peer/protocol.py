@@ -20,7 +20,7 @@ from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from raftd.common.clock import Clock
+from raftd.common.clock import Clock, DelayedCall, cancel_if_active
 from raftd.errors import FrameError
 from raftd.limits import HELLO_TIMEOUT_S, MAX_UNKNOWN_PEERS, UNTRUSTED_TEXT_CHARACTERS
 from raftd.node.node import Node
@@ -72,8 +72,8 @@ class PeerProtocol(Protocol):
         self._expected = expected
         self._decoder = FrameDecoder()
         self._state = PeerState.GREETING
-        self._hello_timeout: Any = None
-        self._close_timeout: Any = None  # timeout for a graceful close
+        self._hello_timeout: DelayedCall | None = None
+        self._close_timeout: DelayedCall | None = None  # timeout for a graceful close
         self.peer = 0
         self.outbox: list[bytes] = []
 
@@ -114,7 +114,7 @@ class PeerProtocol(Protocol):
             handle_join(self.transport, request, self._reply_to_join)
             return
         hello = decode_hello(body)
-        self._hello_timeout.cancel()
+        cancel_if_active(self._hello_timeout)
         if not self._peers.is_authenticated_peer(self.transport, hello.node):
             text = f"the certificate does not belong to node {hello.node} of this cluster"
             self._refuse(Refusal(RefusalCode.OTHER_NODE, text))
@@ -181,9 +181,8 @@ class PeerProtocol(Protocol):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         was_greeting, was_closed = self._state is PeerState.GREETING, self.is_closed
         self._state = PeerState.CLOSED
-        for timer in (self._hello_timeout, self._close_timeout):
-            if timer is not None and timer.active():
-                timer.cancel()
+        cancel_if_active(self._hello_timeout)
+        cancel_if_active(self._close_timeout)
         if is_secure(self.transport):
             from raftd.server.tls.transport import describe_tls_failure
 

@@ -14,14 +14,14 @@ import resource
 import signal
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from twisted.internet.abstract import FileDescriptor
 from twisted.internet.main import CONNECTION_DONE
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from raftd.common.clock import Reactor
+from raftd.common.clock import DelayedCall, Reactor
 from raftd.limits import MAX_DESCRIPTORS
 from raftd.storage.snapshots import Done
 from raftd.system import files
@@ -173,7 +173,7 @@ class ForkSnapshotWriter:
         os.close(write_fd)
 
         is_terminated = False
-        stall_timer: Any = None
+        stall_timer: DelayedCall
 
         def on_exit() -> None:
             status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])

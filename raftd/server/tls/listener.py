@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from raftd.common.clock import Clock
+from raftd.common.clock import Clock, DelayedCall, cancel_if_active
 from raftd.config import TlsMode
 from raftd.limits import CLIENT_HELLO_TIMEOUT_S, HELLO_TIMEOUT_S
 from raftd.pki.certificate_loader import Context
@@ -132,7 +132,7 @@ class SecureListener(Factory):
         self._limiter = limiter
         self._tls = TlsFactory(context, _HandshakeFactory(self))
         #: Timers for connections whose handshake is in progress, oldest first.
-        self._timeouts: OrderedDict[Any, Any] = OrderedDict()
+        self._timeouts: OrderedDict[Any, DelayedCall] = OrderedDict()
         self._is_for_peers = name == "peer"
         self._max_handshakes = MAX_PEER_HANDSHAKES if self._is_for_peers else MAX_HANDSHAKES
         self._timeout_s = CLIENT_HELLO_TIMEOUT_S if name == "client" else HELLO_TIMEOUT_S
@@ -180,9 +180,7 @@ class SecureListener(Factory):
         protocol.abort()
 
     def _cancel_timeout(self, connection: Any) -> None:
-        timeout = self._timeouts.pop(connection, None)
-        if timeout is not None and timeout.active():
-            timeout.cancel()
+        cancel_if_active(self._timeouts.pop(connection, None))
 
     def connection_finished(self, connection: Any) -> None:
         """Stop tracking a connection that has closed or was passed to the listener's protocol."""

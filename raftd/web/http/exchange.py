@@ -7,7 +7,7 @@ from typing import Any, Self, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
 
-from raftd.common.clock import Clock
+from raftd.common.clock import Clock, DelayedCall, cancel_if_active
 from raftd.jobs import queries
 from raftd.jobs.auth.permissions import Need
 from raftd.jobs.machine import StateMachine
@@ -96,7 +96,7 @@ class Exchange:
         self._node = node
         self._call = call
         self._no_effect_on_timeout = no_effect_on_timeout
-        self._deadline: Any = clock.callLater(within_s, self._deadline_passed)
+        self._deadline: DelayedCall | None = clock.callLater(within_s, self._deadline_passed)
         self._waiting: Deferred[Any] | None = None
         #: The replies to all commands of the latest `submit`.
         self._replies: list[Any] = []
@@ -242,8 +242,7 @@ class Exchange:
 
     def cancel_deadline(self) -> None:
         """Cancel the deadline after replying."""
-        if self._deadline is not None and self._deadline.active():
-            self._deadline.cancel()
+        cancel_if_active(self._deadline)
         self._deadline = None
 
     def reply_timeout(self, may_be_submitted: bool) -> None:

@@ -22,7 +22,7 @@ from twisted.web import http
 from twisted.web.http import NO_BODY_CODES
 from twisted.web.http_headers import Headers
 
-from raftd.common.clock import Clock
+from raftd.common.clock import Clock, DelayedCall, cancel_if_active
 from raftd.limits import MAX_HTTP_BODY_BYTES
 from raftd.node.node import Node
 from raftd.schema.users import Login
@@ -324,7 +324,7 @@ class SiteConnection(http.HTTPChannel):
         self.call: HttpRequest | None = None
         self.version = _HTTP_1_1
         self.is_refused = False
-        self._request_timeout_call: Any = None
+        self._request_timeout_call: DelayedCall | None = None
         self._is_receiving = False  # whether a request is incomplete
         self._is_lost = False
         self._is_cut_off = False  # whether the connection was aborted with an unsent reply
@@ -508,8 +508,7 @@ class SiteConnection(http.HTTPChannel):
 
     def _cancel_request_timeout(self) -> None:
         self._is_receiving = False
-        if self._request_timeout_call is not None and self._request_timeout_call.active():
-            self._request_timeout_call.cancel()
+        cancel_if_active(self._request_timeout_call)
         self._request_timeout_call = None
 
     def _too_slow(self) -> None:

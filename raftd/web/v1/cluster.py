@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from raftd.common.clock import cancel_if_active
 from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.node import Node
@@ -122,8 +123,7 @@ class ClusterApi(QueueApi):
         try:
             result = await execute_audited(self._node, admin_request, record)
         finally:
-            if timeout.active():
-                timeout.cancel()
+            cancel_if_active(timeout)
         if result.is_done:
             return cluster_view(self._node)
         problem = "outcome-unknown" if result.outcome is AdminOutcome.UNKNOWN else "refused"
