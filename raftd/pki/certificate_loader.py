@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 from cryptography import x509
@@ -46,12 +46,21 @@ MAX_SESSIONS = 32
 Chain = list[CertificateId]
 
 
+class _Connection(Protocol):
+    """A TLS connection, which is closed when its certificate is revoked."""
+
+    @property
+    def connected(self) -> int: ...
+
+    def abortConnection(self) -> None: ...
+
+
 class Context(ssl.SSLContext):
     """A TLS context. Unlike those of `ssl.create_default_context`, it ignores SSLKEYLOGFILE, and
     verifies certificates in the same way in all versions of Python."""
 
     #: `Certificates._admit`, which must be called after each handshake with a remote certificate.
-    admit: Callable[[Any, x509.Certificate, Chain], str]
+    admit: Callable[[_Connection, x509.Certificate, Chain], str]
 
     def __init__(self, protocol: int) -> None:
         #: The chains of TLS 1.2 clients, because a resumed session has only the certificate.
@@ -95,9 +104,9 @@ class Certificates:
         self._has_reload_failed = False
         self._next_warning = datetime.now(UTC)
         #: The certificates of connected clients and peers, by `SecureTransport`.
-        self._peers: WeakKeyDictionary[Any, Chain] = WeakKeyDictionary()
+        self._peers: WeakKeyDictionary[_Connection, Chain] = WeakKeyDictionary()
         #: The connections of clients, by the expiry time and the name of their certificate.
-        self._clients: dict[tuple[datetime, str], WeakSet[Any]] = {}
+        self._clients: dict[tuple[datetime, str], WeakSet[_Connection]] = {}
 
     def check(self) -> None:
         """Reload changed files, and log a warning once a day if a certificate is revoked or expires
@@ -302,7 +311,7 @@ class Certificates:
         self.is_authority_first = (self.expires, files.ca) in expirations
         self.expires_first = files.ca if self.is_authority_first else path
 
-    def _admit(self, transport: Any, certificate: x509.Certificate, chain: Chain) -> str:
+    def _admit(self, transport: _Connection, certificate: x509.Certificate, chain: Chain) -> str:
         """Track a connection whose certificate OpenSSL has accepted, or return why it is refused.
 
         OpenSSL does not know about revoked keys or lists loaded during the handshake, and does not

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import select
 from collections import Counter, OrderedDict
-from typing import Any, Protocol
+from typing import Protocol
 
 from twisted.logger import Logger
 
@@ -17,7 +17,7 @@ from raftd.common.addresses import is_loopback
 from raftd.common.clock import Clock, DelayedCall
 from raftd.server.reply_budget import ReplyBudget, ReplyConnection
 from raftd.server.runtime.reactor import find_call_soon
-from raftd.server.runtime.sockets import source_key
+from raftd.server.runtime.sockets import SocketTransport, source_key
 from raftd.system.processes import adjust_descriptor_limit
 from raftd.system.sockets import GONE_EVENTS, HANG_UP_EVENT
 
@@ -88,7 +88,7 @@ class RefusalLog:
 class LimitedConnection(Protocol):
     """A connection whose requests are throttled."""
 
-    transport: Any
+    transport: SocketTransport
 
     def resume(self) -> None:
         """Continue handling requests after `ConnectionLimiter.wait`."""

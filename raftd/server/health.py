@@ -9,13 +9,13 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any
 
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
 from raftd.common.clock import Clock, cancel_if_active
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES
+from raftd.server.runtime.sockets import SocketTransport
 
 #: Maximum number of open connections. Above this limit, the oldest is closed, so that idle clients
 #: cannot block probes.
@@ -25,15 +25,17 @@ MAX_PROBES = 8
 class _Probe(Protocol):
     """A connection that serves one request."""
 
-    transport: Any
-    factory: HealthFactory
+    transport: SocketTransport
+
+    def __init__(self, listener: HealthFactory) -> None:
+        self._listener = listener
+        self._head = b""
 
     def connectionMade(self) -> None:
-        self._head = b""
-        self._timeout = self.factory.clock.callLater(
+        self._timeout = self._listener.clock.callLater(
             HELLO_TIMEOUT_S, self.transport.abortConnection
         )
-        probes = self.factory.probes
+        probes = self._listener.probes
         probes.append(self)
         for probe in probes[:-MAX_PROBES]:
             probe.transport.abortConnection()
@@ -44,7 +46,7 @@ class _Probe(Protocol):
             self.transport.abortConnection()
         elif b"\r\n\r\n" in self._head:
             method, _, rest = self._head.partition(b" ")
-            status, fields = self.factory.check(method, rest.partition(b" ")[0])
+            status, fields = self._listener.check(method, rest.partition(b" ")[0])
             body = json.dumps(fields)
             head = (
                 f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: application/json\r\n"
@@ -54,14 +56,13 @@ class _Probe(Protocol):
             self.transport.loseConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self.factory.probes.remove(self)
+        self._listener.probes.remove(self)
         cancel_if_active(self._timeout)
 
 
 class HealthFactory(Factory):
     """Serves /healthz and /readyz. `find_reason(needs_leader)` is as in `find_unready_reason`."""
 
-    protocol: Any = _Probe
     noisy = False
 
     def __init__(self, clock: Clock, find_reason: Callable[[bool], str]) -> None:
@@ -69,9 +70,9 @@ class HealthFactory(Factory):
         self.probes: list[_Probe] = []
         self._find_reason = find_reason
 
-    def buildProtocol(self, addr: Any) -> Any:
+    def buildProtocol(self, addr: object) -> _Probe | None:
         # Aborted connections briefly keep their descriptors.
-        return super().buildProtocol(addr) if len(self.probes) < 2 * MAX_PROBES else None
+        return _Probe(self) if len(self.probes) < 2 * MAX_PROBES else None
 
     def check(self, method: bytes, target: bytes) -> tuple[HTTPStatus, dict[str, object]]:
         """Return the status and the JSON body for a request."""

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Protocol
 
 from raftd.common.clock import Clock
 from raftd.limits import WRITE_BUFFER_BYTES
 from raftd.node.node import Node
-from raftd.server.runtime.sockets import buffered, discard_unsent, unsent
+from raftd.server.runtime.sockets import SocketTransport, buffered, discard_unsent, unsent
 
 #: Estimated remaining time in seconds above which even the oldest transfer can be closed.
 _MAX_PROTECTED_S = 60.0
@@ -29,7 +29,7 @@ _TARGET_SHARE = 7 / 8
 class ReplyConnection(Protocol):
     """A connection whose replies count toward the budget."""
 
-    transport: Any
+    transport: SocketTransport
     host: str | None
     #: The listener's name.
     listener: str

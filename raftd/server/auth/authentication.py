@@ -7,7 +7,7 @@ This module converts credentials to `Login` objects, which the state machine ver
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any, Protocol
+from typing import Protocol
 
 from raftd.common.addresses import is_loopback
 from raftd.common.clock import DelayedCall, Reactor
@@ -18,7 +18,7 @@ from raftd.schema.users import Login
 from raftd.server.auth.login_failures import Failures, failure_keys
 from raftd.server.auth.password_queue import PasswordQueue
 from raftd.server.auth.read_permissions import Permissions
-from raftd.server.runtime.sockets import is_secure, source_key
+from raftd.server.runtime.sockets import SocketTransport, is_secure, source_key
 from raftd.wire.validation import is_user_name
 
 #: Maximum length of a token in characters.
@@ -100,7 +100,7 @@ class Authentication:
                 self.log_out(connection)
                 connection.login_ended()
 
-    def by_certificate(self, transport: Any) -> Login | None:
+    def by_certificate(self, transport: SocketTransport) -> Login | None:
         """Return the login for the client certificate, or None without a certificate.
 
         The certificate, already verified by the TLS handshake, identifies a node or a user. The

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from typing import Any
 
 from twisted.internet.defer import Deferred, TimeoutError
 from twisted.internet.error import ConnectingCancelledError, DNSLookupError
@@ -21,7 +20,7 @@ from raftd.limits import HELLO_TIMEOUT_S
 from raftd.node.auto_membership.join_requests import Lookup, SlotConfig
 from raftd.server.network import Network, find_address, is_authenticated_peer
 from raftd.server.runtime.deferreds import wait_for
-from raftd.server.runtime.sockets import is_secure
+from raftd.server.runtime.sockets import SocketTransport, is_secure
 from raftd.wire.frames import FrameDecoder
 from raftd.wire.join import (
     Declined,
@@ -30,6 +29,8 @@ from raftd.wire.join import (
     decode_join,
     encode_join,
 )
+
+_OnMessage = Callable[[SocketTransport, JoinRequest | JoinReply | None], None]
 
 _log = Logger("raftd")
 
@@ -49,7 +50,9 @@ def make_slot_config(config: Config, slot: int) -> SlotConfig:
     )
 
 
-def check_certificate(config: Config, transport: Any, request: JoinRequest) -> Declined | None:
+def check_certificate(
+    config: Config, transport: SocketTransport, request: JoinRequest
+) -> Declined | None:
     """Return `Declined` if the sender of the request is not authenticated, otherwise None."""
     if not is_authenticated_peer(config, transport, request.slot):
         return Declined(f"the certificate does not belong to slot {request.slot} of this cluster")
@@ -68,11 +71,9 @@ def _look_up(host: str) -> Lookup:
 class JoinProtocol(Protocol):
     """A short-lived connection that calls `on_message` with the result of `decode_join`."""
 
-    transport: Any
+    transport: SocketTransport
 
-    def __init__(
-        self, clock: Clock, on_message: Callable[[Any, JoinRequest | JoinReply | None], None]
-    ) -> None:
+    def __init__(self, clock: Clock, on_message: _OnMessage) -> None:
         #: Fires with the reason when the connection is closed.
         self.closed: Deferred[str] = Deferred()
         self._clock = clock
@@ -134,7 +135,7 @@ class Requester:
         address = find_address(config, slot)
         reply: JoinReply | None = None
 
-        def message_received(transport: Any, message: object) -> None:
+        def message_received(transport: SocketTransport, message: object) -> None:
             nonlocal reply
             if not is_authenticated_peer(config, transport, slot):
                 reply = Declined("the peer's certificate belongs to another slot or cluster")

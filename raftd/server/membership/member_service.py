@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
 from twisted.application.service import MultiService
 from twisted.internet.threads import deferToThreadPool
@@ -28,6 +27,7 @@ from raftd.server.network import Network
 from raftd.server.peer.protocol import PeerTransport
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.periodic import PollingService
+from raftd.server.runtime.sockets import SocketTransport
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.wire.join import JoinRequest
 
@@ -62,7 +62,9 @@ class MemberService(MultiService):
         ):
             service.setServiceParent(self)
 
-    def _handle_join(self, transport: Any, request: JoinRequest, on_reply: OnReply) -> None:
+    def _handle_join(
+        self, transport: SocketTransport, request: JoinRequest, on_reply: OnReply
+    ) -> None:
         if declined := check_certificate(self._config, transport, request):
             on_reply(declined)
         else:

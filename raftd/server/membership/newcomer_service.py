@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from random import SystemRandom
-from typing import Any
 
 from twisted.application.service import MultiService
 
@@ -22,6 +21,7 @@ from raftd.server.membership.join_connections import (
 from raftd.server.network import Network
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.periodic import PollingService
+from raftd.server.runtime.sockets import SocketTransport
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity
 from raftd.wire.join import JoinRequest, encode_join
@@ -60,7 +60,7 @@ class JoiningNode(MultiService):
         )
         super().startService()
 
-    def _reply(self, transport: Any, request: object) -> None:
+    def _reply(self, transport: SocketTransport, request: object) -> None:
         # A connection can outlive this service, by which time an `Empty` reply would be wrong.
         if self.running and isinstance(request, JoinRequest):
             declined = check_certificate(self._config, transport, request)

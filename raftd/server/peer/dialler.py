@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from functools import cache, partial
-from typing import Any
 
 from twisted.application import service
 from twisted.internet import defer
@@ -18,6 +17,7 @@ from raftd.raft.messages import Configuration, MemberAddress
 from raftd.server.network import Network
 from raftd.server.peer.protocol import PeerFactory, PeerService, PeerTransport, dial
 from raftd.server.runtime.periodic import PollingService
+from raftd.server.runtime.sockets import Endpoint
 
 #: Seconds between log messages while no leader is known.
 NO_LEADER_REMINDER_S = 10.0
@@ -74,7 +74,7 @@ class Links(service.MultiService):
                 dialler.setServiceParent(self)
                 self._diallers[peer] = (address, dialler)
 
-    def _create_endpoint(self, peer: int, address: MemberAddress) -> Any:
+    def _create_endpoint(self, peer: int, address: MemberAddress) -> Endpoint:
         return self._network.create_endpoint(address, partial(self._peers.connection_count, peer))
 
     def _stop_dialling(self, dialler: PeerService) -> None:

@@ -10,14 +10,14 @@ from collections.abc import Callable
 from enum import Enum
 from functools import partial
 from random import Random
-from typing import Any, cast
+from typing import cast
 
 from msgspec.structs import replace
 from twisted.application.internet import ClientService, backoffPolicy
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone, ConnectionLost, TimeoutError
 from twisted.internet.protocol import Factory, Protocol, connectionDone
-from twisted.logger import Logger
+from twisted.logger import ILogObserver, Logger
 from twisted.python.failure import Failure
 
 from raftd.common.clock import Clock, DelayedCall, cancel_if_active
@@ -25,7 +25,13 @@ from raftd.errors import FrameError
 from raftd.limits import HELLO_TIMEOUT_S, MAX_UNKNOWN_PEERS, UNTRUSTED_TEXT_CHARACTERS
 from raftd.node.node import Node
 from raftd.server.client_limits import RefusalLog
-from raftd.server.runtime.sockets import is_secure, tune_peer, write_immediately
+from raftd.server.runtime.sockets import (
+    Endpoint,
+    SocketTransport,
+    is_secure,
+    tune_peer,
+    write_immediately,
+)
 from raftd.wire.frames import FrameDecoder
 from raftd.wire.join import JoinReply, JoinRequest, decode_join, encode_join
 from raftd.wire.peer import (
@@ -48,6 +54,8 @@ _JOINED_BYTES = 128 << 10
 _RETRY_FIRST_S = 0.05
 _RETRY_LAST_S = 1.0
 
+_JoinHandler = Callable[[SocketTransport, JoinRequest, Callable[[JoinReply], None]], None]
+
 
 class PeerState(Enum):
     """The states of a connection, in order. CLOSED can follow any state."""
@@ -65,7 +73,7 @@ _READING = (PeerState.OPEN, PeerState.GREETING)
 class PeerProtocol(Protocol):
     """A peer connection. `expected` is the node that was dialled, or 0 if incoming."""
 
-    transport: Any
+    transport: SocketTransport
 
     def __init__(self, peers: PeerTransport, expected: int) -> None:
         self._peers = peers
@@ -211,24 +219,23 @@ class PeerService(ClientService):
     """Maintains a connection to one node."""
 
     # Suppress Twisted's logging, which would report a retry every second while a node is down.
-    _log = Logger(observer=cast(Any, lambda event: None))
+    _log = Logger(observer=cast(ILogObserver, lambda event: None))
 
 
 class _Endpoint:
     """An endpoint that reports why it cannot connect."""
 
-    def __init__(self, endpoint: Any, on_failure: Callable[[str], None]) -> None:
+    def __init__(self, endpoint: Endpoint, on_failure: Callable[[str], None]) -> None:
         self._endpoint = endpoint
         self._on_failure = on_failure
 
-    def connect(self, factory: Any) -> Deferred[Any]:
+    def connect(self, factory: Factory) -> Deferred[PeerProtocol]:
         def failed(failure: Failure) -> Failure:
             timed_out = failure.check(TimeoutError)
             self._on_failure("the connection timed out" if timed_out else failure.getErrorMessage())
             return failure
 
-        connecting: Deferred[Any] = self._endpoint.connect(factory)
-        return connecting.addErrback(failed)
+        return self._endpoint.connect(factory).addErrback(failed)
 
 
 class PeerTransport:
@@ -240,14 +247,12 @@ class PeerTransport:
         self,
         clock: Clock,
         random: Random,
-        is_authenticated_peer: Callable[[Any, int], bool] = lambda transport, peer: True,
+        is_authenticated_peer: Callable[[SocketTransport, int], bool] = lambda *_: True,
     ) -> None:
         #: See `network.is_authenticated_peer`.
         self.is_authenticated_peer = is_authenticated_peer
         #: See `SlotManager.handle_join`. None without `auto_membership`.
-        self.handle_join: Callable[[Any, JoinRequest, Callable[[JoinReply], None]], None] | None = (
-            None
-        )
+        self.handle_join: _JoinHandler | None = None
         self._connection_counts: Counter[int] = Counter()
         self.clock = clock
         self._log = Logger("raftd.peer")
@@ -368,7 +373,7 @@ class PeerTransport:
                 )
             self.node.link_changed(connection.peer)
 
-    def refused(self, peer: int, address: Any, reason: str) -> None:
+    def refused(self, peer: int, address: object, reason: str) -> None:
         self.refusals["peer", "refused"] += 1
         reason = reason[:UNTRUSTED_TEXT_CHARACTERS]
         who = f"node {peer}" if peer else f"a connection from {getattr(address, 'host', address)}"
@@ -398,12 +403,7 @@ class PeerTransport:
             connection.transport.abortConnection()
 
 
-def dial(peers: PeerTransport, peer: int, endpoint: Any, clock: Clock) -> PeerService:
+def dial(peers: PeerTransport, peer: int, endpoint: Endpoint, clock: Clock) -> PeerService:
     """Return a service that maintains a connection to `peer`."""
     reporting = _Endpoint(endpoint, partial(peers.connection_failed, peer))
-    return PeerService(
-        cast(Any, reporting),
-        cast(Any, PeerFactory(peers, peer)),
-        peers.retry_policy(peer),
-        clock=clock,
-    )
+    return PeerService(reporting, PeerFactory(peers, peer), peers.retry_policy(peer), clock=clock)

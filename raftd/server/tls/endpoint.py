@@ -8,11 +8,13 @@ from typing import Any
 
 from twisted.internet import interfaces
 from twisted.internet.defer import Deferred
+from twisted.internet.protocol import Factory
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from raftd.config import TlsMode
 from raftd.pki.certificate_loader import Context
+from raftd.server.runtime.sockets import Endpoint
 from raftd.server.tls.transport import TlsFactory
 
 
@@ -25,19 +27,18 @@ class SecureEndpoint:
     `successes` returns the number of successful connections to the node.
     """
 
-    endpoint: Any
+    endpoint: Endpoint
     context: Callable[[], Context]
     mode: TlsMode
     successes: Callable[[], int]
     _succeeded: int = 0
     _use_tls_next: bool = True
 
-    def connect(self, protocol_factory: Any) -> Deferred[Any]:
+    def connect(self, protocol_factory: Factory) -> Deferred[Any]:
         has_worked = self.successes() > self._succeeded
         self._succeeded = self.successes()
         use_tls = self.mode is TlsMode.REQUIRED or has_worked or self._use_tls_next
         self._use_tls_next = not use_tls
-        connected: Deferred[Any]
 
         def unreachable(failure: Failure) -> Failure:
             self._use_tls_next = use_tls  # the failure is unrelated to TLS, so retry the same mode

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any
 
 from twisted.internet import interfaces
 from twisted.internet.protocol import Factory, Protocol, connectionDone
@@ -20,7 +19,8 @@ from raftd.config import TlsMode
 from raftd.limits import CLIENT_HELLO_TIMEOUT_S, HELLO_TIMEOUT_S
 from raftd.pki.certificate_loader import Context
 from raftd.server.client_limits import ConnectionLimiter
-from raftd.server.tls.transport import TlsFactory, describe_tls_failure
+from raftd.server.runtime.sockets import SocketTransport
+from raftd.server.tls.transport import SecureTransport, TlsFactory, describe_tls_failure
 
 #: Maximum number of unfinished TLS handshakes per listener. If there are more, the oldest
 #: connection is closed. Client connections also count toward the client limit. The peer listener
@@ -34,7 +34,7 @@ _HANDSHAKE_START = b"\x16"
 class _ServerHandshake(Protocol):
     """The protocol used during the TLS handshake."""
 
-    transport: Any
+    transport: SecureTransport
 
     def __init__(self, listener: SecureListener, address: object) -> None:
         self._listener = listener
@@ -67,7 +67,7 @@ class _HandshakeFactory(Factory):
 class _TlsDetector(Protocol):
     """The protocol of a new connection. It detects TLS from the first byte."""
 
-    transport: Any
+    transport: SocketTransport
     #: As in `UnauthenticatedConnection`. A client cannot log in before the handshake.
     is_login_required = True
 
@@ -92,14 +92,14 @@ class _TlsDetector(Protocol):
         if factory is not None:
             self.hand_off(factory, data)
 
-    def hand_off(self, factory: Any, data: bytes = b"") -> None:
+    def hand_off(self, factory: Factory, data: bytes = b"") -> None:
         """Pass the connection to a protocol built by `factory`."""
         self.is_handed_off = True
         protocol = factory.buildProtocol(self.address)
         if protocol is None:
             self.transport.abortConnection()
             return
-        self.transport.protocol = protocol
+        self.transport.protocol = protocol  # type: ignore[attr-defined]  # a TCP connection
         protocol.makeConnection(self.transport)
         if data:
             protocol.dataReceived(data)
@@ -118,7 +118,7 @@ class SecureListener(Factory):
     def __init__(
         self,
         name: str,
-        factory: Any,
+        factory: Factory,
         context: Callable[[], Context],
         mode: TlsMode,
         clock: Clock,
@@ -132,12 +132,12 @@ class SecureListener(Factory):
         self._limiter = limiter
         self._tls = TlsFactory(context, _HandshakeFactory(self))
         #: Timers for connections whose handshake is in progress, oldest first.
-        self._timeouts: OrderedDict[Any, DelayedCall] = OrderedDict()
+        self._timeouts: OrderedDict[SocketTransport, DelayedCall] = OrderedDict()
         self._is_for_peers = name == "peer"
         self._max_handshakes = MAX_PEER_HANDSHAKES if self._is_for_peers else MAX_HANDSHAKES
         self._timeout_s = CLIENT_HELLO_TIMEOUT_S if name == "client" else HELLO_TIMEOUT_S
         #: Connections that are handshaking, or that were aborted but still have a descriptor.
-        self._connections: dict[Any, _TlsDetector] = {}
+        self._connections: dict[SocketTransport, _TlsDetector] = {}
 
     def buildProtocol(self, addr: object) -> _TlsDetector | None:
         """Return None if there are too many connections."""
@@ -179,10 +179,10 @@ class SecureListener(Factory):
             self.failed(protocol.address, reason)
         protocol.abort()
 
-    def _cancel_timeout(self, connection: Any) -> None:
+    def _cancel_timeout(self, connection: SocketTransport) -> None:
         cancel_if_active(self._timeouts.pop(connection, None))
 
-    def connection_finished(self, connection: Any) -> None:
+    def connection_finished(self, connection: SocketTransport) -> None:
         """Stop tracking a connection that has closed or was passed to the listener's protocol."""
         self._cancel_timeout(connection)
         if connection in self._connections:
@@ -191,7 +191,9 @@ class SecureListener(Factory):
                 self._limiter.cancel_login_timeout(protocol)
                 self._limiter.release(protocol.host)
 
-    def factory_for(self, first: bytes, address: Any, connection: Any) -> Any:
+    def factory_for(
+        self, first: bytes, address: object, connection: SocketTransport
+    ) -> interfaces.IProtocolFactory | None:
         """Return the factory for a connection with this first byte, or None if it is refused."""
         if first == _HANDSHAKE_START:
             return self._tls
@@ -209,7 +211,7 @@ class SecureListener(Factory):
             connection.abortConnection()
         return None
 
-    def failed(self, address: Any, reason: str) -> None:
+    def failed(self, address: object, reason: str) -> None:
         """Count and log a refused connection."""
         self._limiter.refusals[self.name, "tls"] += 1
         if self._limiter.can_log(getattr(address, "host", None)):

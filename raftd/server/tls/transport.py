@@ -15,14 +15,14 @@ from typing import Any
 from cryptography import x509
 from twisted.internet.interfaces import IHalfCloseableProtocol, IHandshakeListener
 from twisted.internet.main import CONNECTION_LOST
-from twisted.internet.protocol import connectionDone
+from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.protocols.policies import ProtocolWrapper, WrappingFactory
 from twisted.python.failure import Failure
 from zope.interface import alsoProvides
 
 from raftd.pki.certificate_loader import Context, find_common_name, find_uris
 from raftd.pki.handshake import describe_verify_error
-from raftd.server.runtime.sockets import unsent
+from raftd.server.runtime.sockets import SocketTransport, TlsTransport, unsent
 
 #: The maximum plain text size of a TLS record.
 _RECORD_BYTES = 16 << 10
@@ -52,7 +52,7 @@ class SecureTransport(ProtocolWrapper):
     provides `IHalfCloseableProtocol` learns of this after all data, and can still write.
     """
 
-    transport: Any
+    transport: SocketTransport
     wrappedProtocol: Any
     is_secure = True  # used by `runtime/sockets.py`
     #: The verified remote certificate, or None.
@@ -69,7 +69,7 @@ class SecureTransport(ProtocolWrapper):
     _has_producer = False
     _reason: Failure | None = None
 
-    def __init__(self, factory: Any, protocol: Any, context: Context) -> None:
+    def __init__(self, factory: WrappingFactory[Any], protocol: Protocol, context: Context) -> None:
         super().__init__(factory, protocol)
         #: Data that was written before the end of the handshake.
         self.early_data: list[bytes] = []
@@ -78,7 +78,7 @@ class SecureTransport(ProtocolWrapper):
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
 
-    def makeConnection(self, transport: Any) -> None:
+    def makeConnection(self, transport: SocketTransport) -> None:
         super().makeConnection(transport)
         self.dataReceived(b"")  # a client starts the handshake
 
@@ -196,7 +196,7 @@ class SecureTransport(ProtocolWrapper):
     def writeSequence(self, data: Iterable[bytes]) -> None:
         self.write(b"".join(data))
 
-    def registerProducer(self, producer: Any, streaming: bool) -> None:
+    def registerProducer(self, producer: object, streaming: bool) -> None:
         self.transport.registerProducer(producer, streaming)
         self._has_producer = True
 
@@ -256,15 +256,15 @@ class TlsFactory(WrappingFactory):
 
     noisy = False
 
-    def __init__(self, context: Callable[[], Context], factory: Any) -> None:
+    def __init__(self, context: Callable[[], Context], factory: Factory) -> None:
         super().__init__(factory)
         self._context = context
 
-    def buildProtocol(self, addr: Any) -> SecureTransport:
+    def buildProtocol(self, addr: object) -> SecureTransport:
         return SecureTransport(self, self.wrappedFactory.buildProtocol(addr), self._context())
 
 
-def find_remote_uris(transport: Any) -> frozenset[str] | None:
+def find_remote_uris(transport: SocketTransport) -> frozenset[str] | None:
     """Return the URIs in the remote certificate, or None without TLS. The set is empty if the
     remote side has no certificate."""
     if not isinstance(transport, SecureTransport):
@@ -272,12 +272,12 @@ def find_remote_uris(transport: Any) -> frozenset[str] | None:
     return frozenset(find_uris(transport.certificate) if transport.certificate else ())
 
 
-def find_remote_name(transport: Any) -> str:
+def find_remote_name(transport: TlsTransport) -> str:
     """Return the common name in the remote certificate, or ""."""
     return find_common_name(transport.certificate) if transport.certificate else ""
 
 
-def describe_tls_failure(reason: Failure, transport: Any = None) -> str:
+def describe_tls_failure(reason: Failure, transport: SocketTransport) -> str:
     """Return the reason why a TLS connection was lost."""
     verify_error = getattr(transport, "verify_error", "")
     if verify_error:

@@ -14,7 +14,7 @@ from urllib.parse import unquote
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.interfaces import IAddress
+from twisted.internet.interfaces import IAddress, IPushProducer
 from twisted.internet.protocol import ServerFactory, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -30,7 +30,7 @@ from raftd.server.auth.authentication import Authentication
 from raftd.server.auth.read_permissions import Permissions
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
-from raftd.server.runtime.sockets import unsent, write_immediately
+from raftd.server.runtime.sockets import SocketTransport, unsent, write_immediately
 from raftd.web.auth.cookies import BrowserSession
 from raftd.web.auth.csrf import BROWSER_HEADERS, has_unknown_host, is_cross_site
 from raftd.web.http import problems
@@ -176,12 +176,12 @@ class HttpRequest:
         self.channel.when_sent(on_sent)
 
     def stream(
-        self, kind: str, producer: Any, headers: Mapping[str, str] | None = None
+        self, kind: str, producer: IPushProducer, headers: Mapping[str, str] | None = None
     ) -> StreamedReply | None:
         """Start a streamed reply. Return None if the client has disconnected, or for HEAD requests.
 
-        `producer` (an IPushProducer) is paused while the client is reading too slowly, and stopped
-        when the client disconnects.
+        `producer` is paused while the client is reading too slowly, and stopped when the client
+        disconnects.
         """
         if not self.is_open:
             return None
@@ -309,7 +309,7 @@ class SiteConnection(http.HTTPChannel):
     requestFactory = cast(Any, _Request)
     maxHeaders = 100
     listener = "http"
-    transport: Any
+    transport: SocketTransport
     callLater: Any
 
     def __init__(self, site: Site, host: str | None) -> None:
@@ -574,7 +574,7 @@ class Site(ServerFactory):
             if channel.call is not None:
                 channel.call.problem("stopping")
 
-    def buildProtocol(self, addr: IAddress | None) -> Any:
+    def buildProtocol(self, addr: IAddress | None) -> SiteConnection | None:
         host = getattr(addr, "host", None)
         if not self.limiter.admit(host):
             self.limiter.refusals["http", "too-many-connections"] += 1
