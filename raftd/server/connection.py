@@ -11,7 +11,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Any
 
 from twisted.internet.interfaces import IHalfCloseableProtocol, IPushProducer
 from twisted.internet.protocol import Factory, Protocol, connectionDone
@@ -19,7 +18,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from raftd.common.clock import Clock, DelayedCall, Reactor, cancel_if_active
+from raftd.common.clock import DelayedCall, Reactor, cancel_if_active
 from raftd.limits import WRITE_BUFFER_BYTES
 from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.node import Node
@@ -29,6 +28,7 @@ from raftd.server.auth.read_permissions import Permissions, is_login_valid
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.context import ServerContext
 from raftd.server.runtime.sockets import (
+    SocketTransport,
     is_secure,
     tune,
     unsent,
@@ -37,7 +37,7 @@ from raftd.server.runtime.sockets import (
 )
 
 #: The maximum time in milliseconds spent on one connection per reactor iteration, so that one
-#: client cannot delay the others for long. It counts toward `limiter.CLIENT_BUDGET_MS`.
+#: client cannot delay the others for long. It counts toward `CLIENT_BUDGET_MS`.
 CLIENT_SHARE_MS = 1
 #: The number of requests between checks of the clock.
 _REQUESTS_PER_CLOCK_CHECK = 8
@@ -91,8 +91,9 @@ _TRANSITIONS = {
 }
 _ACCEPTS_REQUESTS = (ConnectionState.OPEN, ConnectionState.HALF_CLOSED)
 _CLOSES_AFTER_REPLIES = (ConnectionState.HALF_CLOSED, ConnectionState.ENDING)
-#: In the other states, a reservation ends as soon as its job has been sent.
-_CAN_START_JOBS = (ConnectionState.OPEN, ConnectionState.QUIT)
+#: The states in which the client has not closed its side. In the other states, there is nothing to
+#: read, and a reservation ends as soon as its job has been sent.
+_CLIENT_IS_OPEN = (ConnectionState.OPEN, ConnectionState.QUIT)
 _CLOSED = ConnectionState.CLOSED
 
 
@@ -110,19 +111,20 @@ class ClientConnection(Protocol, ABC):
     iteration, or while too many requests are pending.
     """
 
-    transport: Any
+    transport: SocketTransport
     #: The listener's name.
     listener: str
     _log = Logger("raftd")
 
-    def __init__(self, node: Node, clock: Clock, limiter: ConnectionLimiter) -> None:
-        """`limiter` must have admitted the connection."""
-        self.node = node
-        self.host: str | None = None
-        self.authentication: Authentication
+    def __init__(self, factory: ConnectionFactory, host: str | None) -> None:
+        """`host` is the client's address, or None on the Unix socket."""
+        self.node = node = factory.node
+        self.host = host
+        self.authentication = factory.authentication
         self.session: OrderedChannel
-        self._clock = clock
-        self._limiter = limiter
+        self._clock = factory.clock
+        self._context = factory.context
+        self._limiter = factory.limiter
         self._no_progress_s = node.config.limits.no_progress_s
         self._out: list[bytes] = []
         self._in_flight = 0
@@ -158,7 +160,7 @@ class ClientConnection(Protocol, ABC):
 
     def _advance(self, event: ConnectionEvent) -> None:
         self._state = _TRANSITIONS[self._state][event]
-        self.session.deliveries.is_open &= self._state in _CAN_START_JOBS
+        self.session.deliveries.is_open &= self._state in _CLIENT_IS_OPEN
 
     def request_started(self, size: int) -> None:
         """Count a request of `size` bytes as in flight."""
@@ -467,10 +469,7 @@ class ClientConnection(Protocol, ABC):
         self._finish_if_done()
 
     def _set_reading(self, reading: bool) -> None:
-        if reading is not self._is_reading and self._state in (
-            ConnectionState.OPEN,
-            ConnectionState.QUIT,
-        ):
+        if reading is not self._is_reading and self._state in _CLIENT_IS_OPEN:
             self._is_reading = reading
             self._limiter.set_reading(self, reading)
             if reading:
@@ -518,14 +517,15 @@ class ClientConnection(Protocol, ABC):
 
 
 class ConnectionFactory(Factory):
-    """Creates the connections of a client listener, if `limiter` admits them. `node` must be set
-    before the reactor runs."""
+    """A client listener, with the objects that its connections share.
+
+    The ports are opened before the data directory is read, so `node` is set later, but before the
+    reactor runs.
+    """
 
     noisy = False
     node: Node
-    protocol: Callable[[Node, Any, ConnectionLimiter, ServerContext], ClientConnection]
-    #: The listener's name.
-    listener: str
+    connection_type: type[ClientConnection]
 
     def __init__(
         self,
@@ -534,17 +534,14 @@ class ConnectionFactory(Factory):
         context: ServerContext,
         authentication: Authentication | None = None,
     ) -> None:
-        self._clock = clock
-        self._limiter = limiter
-        self._context = context
-        self._authentication = authentication or Authentication(clock)
+        self.clock = clock
+        self.limiter = limiter
+        self.context = context
+        self.authentication = authentication or Authentication(clock)
 
     def buildProtocol(self, addr: object) -> ClientConnection | None:
         host = getattr(addr, "host", None)
-        if not self._limiter.admit(host):
-            self._limiter.refusals[self.listener, "too-many-connections"] += 1
+        if not self.limiter.admit(host):
+            self.limiter.refusals[self.connection_type.listener, "too-many-connections"] += 1
             return None
-        connection = type(self).protocol(self.node, self._clock, self._limiter, self._context)
-        connection.host = host
-        connection.authentication = self._authentication
-        return connection
+        return self.connection_type(self, host)

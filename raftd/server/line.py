@@ -1,4 +1,9 @@
-"""The line listener, which implements the beanstalkd protocol (`wire/line.py`)."""
+"""The line listener, which implements the beanstalkd protocol.
+
+`wire/line.py` parses the requests. A request that changes the queue becomes a command in the log,
+and a read becomes a query. This node answers the rest alone. The protocol has no request ids, so
+all three kinds pass through the connection's channel, which keeps their replies in order.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +15,11 @@ from typing import Any
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
-from raftd.common.clock import Clock
 from raftd.jobs import queries as q
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
 from raftd.jobs.step_budget import LONG_REPLY_STEPS
 from raftd.node.gateway.ordered_channel import Done, scan_nothing, size_of
-from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.levels import PUT_RUNS_LEVEL, required_level
@@ -32,9 +35,7 @@ from raftd.server.auth.read_permissions import (
     submit_login,
 )
 from raftd.server.auth.refusals import record_refused_jobs
-from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.connection import MAX_PENDING_REQUESTS, ClientConnection, ConnectionFactory
-from raftd.server.context import ServerContext
 from raftd.server.stats import stats
 from raftd.wire.line import (
     AUTHORIZED,
@@ -96,12 +97,9 @@ def _estimate_tube_scan(machine: StateMachine) -> int:
 class LineProtocol(ClientConnection):
     listener = "line"
 
-    def __init__(
-        self, node: Node, clock: Clock, limiter: ConnectionLimiter, context: ServerContext
-    ) -> None:
-        super().__init__(node, clock, limiter)
-        self._context = context
-        self._parser = LineParser(node.max_line_job_size)
+    def __init__(self, factory: ConnectionFactory, host: str | None) -> None:
+        super().__init__(factory, host)
+        self._parser = LineParser(self.node.max_line_job_size)
         self._is_producer = False
         self._is_worker = False
         self._has_unsent_login = False  # the login must be submitted before the first command
@@ -109,10 +107,8 @@ class LineProtocol(ClientConnection):
 
     def connectionMade(self) -> None:
         super().connectionMade()
-        local = (
-            self.authentication.by_local_address(self.host) if self.session.login is None else None
-        )
-        if local is not None:
+        local = self.authentication.by_local_address(self.host)
+        if local is not None and self.session.login is None:
             self.log_in(local)
         self._has_unsent_login = self.session.login is not None
         self._context.counters.connections += 1
@@ -342,5 +338,4 @@ class LineProtocol(ClientConnection):
 
 
 class LineServerFactory(ConnectionFactory):
-    protocol = LineProtocol
-    listener = "line"
+    connection_type = LineProtocol

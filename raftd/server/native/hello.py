@@ -1,4 +1,9 @@
-"""The client protocol handshake: the hello exchange and the login."""
+"""The handshake of the client protocol, which precedes all requests.
+
+The client's hello names the cluster, its credentials and, optionally, a session. Checking them can
+need a password hash or a read from the leader, so the connection reads nothing else until the node
+has replied with its own hello, or has refused the client.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from raftd.common.addresses import format_address
-from raftd.common.clock import Clock, DelayedCall, cancel_if_active
+from raftd.common.clock import DelayedCall, cancel_if_active
 from raftd.errors import FrameError
 from raftd.limits import (
     CLIENT_HELLO_TIMEOUT_S,
@@ -24,13 +29,11 @@ from raftd.limits import (
     SESSION_TOKEN_BYTES,
     UNTRUSTED_TEXT_CHARACTERS,
 )
-from raftd.node.node import Node
 from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.schema import replies as r
 from raftd.schema.users import Login
 from raftd.server.auth.read_permissions import Permissions
-from raftd.server.client_limits import ConnectionLimiter
-from raftd.server.connection import ClientConnection
+from raftd.server.connection import ClientConnection, ConnectionFactory
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.sockets import is_secure
 from raftd.wire import client as w
@@ -45,8 +48,8 @@ class HelloProtocol(ClientConnection):
     listener = "client"
     _log = Logger("raftd.client")
 
-    def __init__(self, node: Node, clock: Clock, limiter: ConnectionLimiter) -> None:
-        super().__init__(node, clock, limiter)
+    def __init__(self, factory: ConnectionFactory, host: str | None) -> None:
+        super().__init__(factory, host)
         self._decoder = FrameDecoder()
         self._greeted = False
         self._hello_timeout: DelayedCall | None = None
@@ -58,7 +61,7 @@ class HelloProtocol(ClientConnection):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         super().connectionLost(reason)
-        self._stop_waiting_for_hello()
+        cancel_if_active(self._hello_timeout)
 
     @abstractmethod
     async def _attach(self, hello: w.SessionHello) -> None:
@@ -107,8 +110,8 @@ class HelloProtocol(ClientConnection):
             )
 
     async def _log_in(self, hello: w.SessionHello) -> Login:
-        """Return the login for the token or password in the hello. Raises Refused if it is not
-        valid, and FrameError for passwords without TLS."""
+        """Return the login for the token or password in the hello. Raises AdminRefused if it is
+        not valid, and FrameError for passwords without TLS."""
         self.set_paused(True)
         self.session.login = None
         if hello.user_token:
@@ -146,8 +149,8 @@ class HelloProtocol(ClientConnection):
         return result
 
     async def _check_certificate(self, hello: w.SessionHello, login: Login) -> None:
-        """Raise Refused if the certificate login is not valid. A joining node is not a member yet,
-        but can connect without a session."""
+        """Raise AdminRefused if the certificate login is not valid. A joining node is not a member
+        yet, but can connect without a session."""
         self.set_paused(True)
         if hello.user not in ("", login.user):
             text = f"the certificate belongs to {login.user!r}, not to the user {hello.user!r}"
@@ -178,20 +181,17 @@ class HelloProtocol(ClientConnection):
         )
         return False
 
-    def _reject_unauthenticated(self) -> None:
-        self.session.login = None
-        self._refuse(LOGIN_FAILED, AdminOutcome.NOT_AUTHORIZED)
-
     def login_ended(self) -> None:
-        """Close the connection when its login expires or is revoked.
+        """Close the connection when its login has expired, or was revoked or rejected.
 
         The session can have pending reserves and subscriptions even if no request is in flight.
         """
-        self._reject_unauthenticated()
+        self.session.login = None
+        self._refuse(LOGIN_FAILED, AdminOutcome.NOT_AUTHORIZED)
 
     def _accept_hello(self, reply: w.NodeHello | w.AttachedHello) -> None:
         self._greeted = True
-        self._stop_waiting_for_hello()
+        cancel_if_active(self._hello_timeout)
         # The largest requests are puts. Accept frames of about twice that size, so that the client
         # receives an error message for a job that is too large.
         self._decoder.raise_size_limit(
@@ -216,11 +216,8 @@ class HelloProtocol(ClientConnection):
         self.send(w.encode_response(w.Answer(id, index, reply)))
 
     def _wait_for_hello(self, timeout_s: float = HELLO_TIMEOUT_S) -> None:
-        self._stop_waiting_for_hello()
-        self._hello_timeout = self._clock.callLater(timeout_s, self._hello_timed_out)
-
-    def _stop_waiting_for_hello(self) -> None:
         cancel_if_active(self._hello_timeout)
+        self._hello_timeout = self._clock.callLater(timeout_s, self._hello_timed_out)
 
     def _hello_timed_out(self) -> None:
         if self._is_queued:  # the hello may have been received but not handled
