@@ -197,19 +197,19 @@ class Topics:
         raise Rejected("overloaded")  # the tube is full, or memory or disk space is low
 
     @route("GET", "/message/{topic}", problems=("cross-site", "no-such-tube"))
-    async def _take_message(self, call: HttpRequest, name: str) -> Message:
+    async def _take_message(self, call: HttpRequest, topic: str) -> Message:
         """Remove and return the next message in a topic."""
         with self._begin(call) as exchange:
             # If this node knows the topic, no query is necessary: a topic that was just deleted is
             # empty, which results in the same reply. In a cluster with users, the query always
             # runs, so that unauthorized users receive 403 whether or not the topic exists.
-            if self.node.has_users or name not in self.node.machine.declarations:
+            if self.node.has_users or topic not in self.node.machine.declarations:
                 query = require_tube_right(
-                    exchange.permissions, queries.is_topic(name), name, Right.WORK
+                    exchange.permissions, queries.is_topic(topic), topic, Right.WORK
                 )
                 if not await exchange.read(query):
                     raise Rejected("no-such-tube")
-            jobs = await exchange.reserve(operations.Reserve([name]))
+            jobs = await exchange.reserve(operations.Reserve([topic]))
             if not jobs:
                 raise Rejected("no-such-job", "the topic is empty")
             machine = self.node.machine
@@ -222,7 +222,7 @@ class Topics:
             parent = machine.workflows.parent_ids.get(job.id) or 0
             options = (*expiry, details.headers, details.time_limit_ms, group, parent)
             restore = c.PutBack(
-                exchange.number, job.id, name, job.pri, job.ttr_ms, jobs[0].body, *options
+                exchange.number, job.id, topic, job.pri, job.ttr_ms, jobs[0].body, *options
             )
             exchange.is_deleting = True
             if has_missed(await exchange.perform(operations.Delete([(job.id, 0)]))):

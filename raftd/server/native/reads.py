@@ -120,13 +120,17 @@ def _find_backup_job(view: _View, read: w.BackupJobRequest) -> w.JobFound | NotA
 
 def _find_next(view: _View, read: w.NextRequest) -> w.JobFound:
     tube = view.machine.tubes.get(read.tube)
-    if tube is None:
-        return w.JobFound(None)
-    if read.state == "ready":
-        return _to_job_reply(view, find_next(view.machine, tube, view.now_ms))
+    job = find_first(view.machine, tube, read.state, view.now_ms) if tube is not None else None
+    return _to_job_reply(view, job)
+
+
+def find_first(machine: StateMachine, tube: Tube, state: str, now_ms: int) -> Job | None:
+    """Return the job that is next to leave the state `ready`, `delayed` or `buried`, or None."""
+    if state == "ready":
+        return find_next(machine, tube, now_ms)
     queues = {"delayed": tube.delayed, "buried": tube.buried}
-    first = queues[read.state].min() if read.state in queues else None
-    return _to_job_reply(view, view.machine.jobs[first[1]] if first is not None else None)
+    first = queues[state].min() if state in queues else None
+    return machine.jobs[first[1]] if first is not None else None
 
 
 def _find_unique(view: _View, read: w.UniqueRequest) -> w.JobFound:

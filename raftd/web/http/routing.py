@@ -1,13 +1,14 @@
-"""Routing for `/v1`. Each route specifies the types of its requests and replies.
+"""Routing for `/v1`: from a request to the call of its handler.
 
-The same types validate requests and generate the specification (`openapi.py`).
+The signature of a handler is the only description of its endpoint. The same annotations validate
+requests, generate the specification (`openapi.py`), and are checked by mypy.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
 from functools import cache, lru_cache
@@ -38,11 +39,12 @@ _MAX_PARAMETERS = 100
 #: Browsers and most HTTP clients remove the path segments `.` and `..`, even if they are
 #: percent-encoded. These forms are unambiguous, because no name can contain `~`.
 _ESCAPED_NAMES = {"~.": ".", "~..": ".."}
-
-
 _PATTERN = re.compile(r"`str` matching regex '.*'")
 _BODY_IS_NOT_TEXT = re.compile(r"Expected `str`, got `\w+` - at `\$(\[\d+\])?\.body`")
-_Method = TypeVar("_Method", bound=Callable[..., Any])
+_Method = TypeVar("_Method", bound=Callable[..., object])
+_Query = TypeVar("_Query", bound=msgspec.Struct)
+#: OpenAPI links, by the name of the endpoint that they lead to.
+Links = Mapping[str, Mapping[str, object]]
 
 
 class NoParameters(msgspec.Struct, forbid_unknown_fields=True):
@@ -71,22 +73,23 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 
     method: str
     path: str
-    reply_type: Any
+    reply_type: object
     needs: RequiredPermission
     status: int = 200
     also: tuple[int, ...] = ()  # additional success status codes
     query: type[msgspec.Struct] = NoParameters
+    query_argument: str = ""  # the name of the handler's parameter for `query`
     body: Any = None
-    decoder: msgspec.json.Decoder[Any]  # for `body`
+    decoder: msgspec.json.Decoder[object]  # for `body`
     body_is_optional: bool = False
     repairs_text: bool = False  # whether invalid Unicode in the body is replaced, not rejected
     raw: type[msgspec.Struct] | None = None
-    key: Any = None  # the type of the Idempotency-Key header, if supported
+    key: object = None  # the type of the Idempotency-Key header, if supported
     problems: tuple[str, ...] = ()
     changes_only_session: bool = False  # whether the request only changes the browser session
     kind: str = JSON  # the media type of the reply
-    events: dict[str, Any] = {}  # payload types of server-sent events, by name
-    links: dict[str, dict[str, Any]] = {}  # OpenAPI links to related endpoints, by name
+    events: dict[str, type] = {}  # payload types of server-sent events, by name
+    links: Links = {}
     summary: str
     name: str
     handler: Callable[..., Any]
@@ -126,13 +129,20 @@ def route(
 ) -> Callable[[_Method], _Method]:
     """Mark a method as the handler of a route. `rest` contains other fields of `Route`.
 
-    The method returns the body of the reply. It returns None if the reply has no body, or if it has
-    already sent the reply. `reply_type` defaults to the annotated return type. The first line of
-    the docstring is the summary in the specification.
+    After the request, the method takes the parameters in `path` by name, then optionally a struct
+    for the query string under any name, and `body`. It returns the body of the reply, or None if
+    the reply has no body or has already been sent. `query`, `body` and `reply_type` default to the
+    annotations. The first line of the docstring is the summary in the specification.
     """
 
     def mark(function: _Method) -> _Method:
-        reply_type = rest.pop("reply_type", get_type_hints(function)["return"])
+        hints = get_type_hints(function)
+        reply_type = rest.pop("reply_type", hints.pop("return"))
+        for name in list(hints)[1:]:
+            if name == "body":
+                rest.setdefault("body", hints[name])
+            elif f"{{{name}}}" not in path:
+                rest.update(query=hints[name], query_argument=name)
         has_body = reply_type is not NoneType or "events" in rest
         function.__dict__["route"] = Route(
             method=method,
@@ -162,15 +172,11 @@ def collect_routes(owner: object) -> list[Route]:
 
 
 class RoutedRequest(msgspec.Struct):
-    """A request with its validated path parameters, query parameters and body."""
+    """A request for a handler. A query may run only if the caller can read `tube_to_read`."""
 
     node: Node
     call: HttpRequest
-    parts: dict[str, Any]
-    query: Any
-    #: The decoded body, or bytes if it was raw.
-    body: Any
-    needs: RequiredPermission
+    tube_to_read: str | None
 
     @property
     def permissions(self) -> Permissions:
@@ -199,11 +205,14 @@ class Router:
             return False
         routes, raw_parts = self._tree.find(call.parts)
         route = self._select_route(call, routes)
-        parts = {name: _convert_part(name, value) for name, value in raw_parts.items()}
+        arguments = {name: _convert_part(name, value) for name, value in raw_parts.items()}
         query, body = read_query(call.query, route.query), _read_body(call, route)
-        reply = await route.handler(
-            RoutedRequest(self._node, call, parts, query, body, route.needs)
-        )
+        if route.query_argument:
+            arguments[route.query_argument] = query
+        if route.body is not None:
+            arguments["body"] = body
+        tube = raw_parts["tube"] if route.needs is RequiredPermission.READ else None
+        reply = await route.handler(RoutedRequest(self._node, call, tube), **arguments)
         if reply is not None:
             call.reply_json(route.status, reply)
         elif route.reply_type is None:
@@ -248,7 +257,7 @@ def refuse(permissions: Permissions, *needs: Need) -> Rejected:
     return Rejected("not-authorized", explain(permissions, *needs))
 
 
-def _read_body(call: HttpRequest, route: Route) -> Any:
+def _read_body(call: HttpRequest, route: Route) -> object:
     """Return the decoded body. Raises BadRequest."""
     if route.body is None:
         if call.body:
@@ -272,7 +281,7 @@ def _read_body(call: HttpRequest, route: Route) -> Any:
         raise BadRequest(f"body: {describe_error(error)}") from None
 
 
-def _decode(body: bytes, route: Route) -> Any:
+def _decode(body: bytes, route: Route) -> object:
     try:
         return route.decoder.decode(body)
     except msgspec.ValidationError:
@@ -283,7 +292,7 @@ def _decode(body: bytes, route: Route) -> Any:
 
 
 @lru_cache(maxsize=256)
-def _convert_part(name: str, value: str) -> Any:
+def _convert_part(name: str, value: str) -> object:
     """Convert a path parameter. Raises BadRequest."""
     return convert(value, PARTS[name], name)
 
@@ -305,7 +314,7 @@ def _repair_text(body: bytes) -> bytes:
     return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode()
 
 
-def _convert_whole_floats(value: Any) -> Any:
+def _convert_whole_floats(value: object) -> object:
     """Recursively convert whole-number floats to integers, except in the JSON body of a job."""
     if isinstance(value, float) and value.is_integer():
         return int(value)
@@ -324,7 +333,7 @@ def _find_list_fields(kind: type) -> set[str]:
     return {item.name for item in msgspec.structs.fields(kind) if get_origin(item.type) is list}
 
 
-def read_query(text: str, kind: type[msgspec.Struct]) -> Any:
+def read_query(text: str, kind: type[_Query]) -> _Query:
     """Return the parameters of the query string. Raises BadRequest."""
     if not text and len(kind.__struct_defaults__) == len(kind.__struct_fields__):
         return kind()
@@ -349,7 +358,7 @@ def read_query(text: str, kind: type[msgspec.Struct]) -> Any:
     return convert(found, kind, "parameters")
 
 
-def convert(value: Any, kind: Any, label: str) -> Any:
+def convert(value: object, kind: Any, label: str) -> Any:
     """Convert `value` to the type `kind`. Raises BadRequest with a message that starts with
     `label`."""
     try:

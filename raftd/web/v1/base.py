@@ -1,9 +1,14 @@
-"""The base class for `/v1` endpoints that use the queue."""
+"""The base class for `/v1` endpoints that use the queue.
+
+An endpoint changes the queue with `_perform`, which sends an operation through the log, and reads
+it with `_read`, which waits until this node has applied all acknowledged changes. Both raise
+Rejected for the errors that all endpoints share.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -30,12 +35,14 @@ from raftd.server.native.reads import describe_job, select_page
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange, SessionPool, has_missed
 from raftd.web.http.problems import RETRY_SOON, Rejected
-from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse
+from raftd.web.http.routing import RoutedRequest, refuse
 from raftd.web.v1 import types as s
 from raftd.wire.client import JobInfo
 
 #: The problems of every route whose operation needs a feature level.
 OPERATION_PROBLEMS = ("older-node", "outcome-unknown")
+
+_T = TypeVar("_T")
 
 
 class Page(s.Input):
@@ -127,17 +134,18 @@ class QueueApi:
         otherwise: str = "stale-token",
         right: Right = Right.WORK,
     ) -> None:
-        """Run an operation on the job in the path. Raises Rejected if the job is not changed."""
+        """Run an operation on a single job. Raises Rejected if the job is not changed."""
         if has_missed(await self._perform(request, operation)):
-            raise self._explain(request, otherwise, right)
+            job = operation.jobs[0]
+            raise self._explain(request, job if isinstance(job, int) else job[0], otherwise, right)
 
-    def _explain(self, request: RoutedRequest, otherwise: str, *rights: Right) -> Rejected:
-        """Return the error for a request that did not change the job in the path.
+    def _explain(self, request: RoutedRequest, id: int, otherwise: str, *rights: Right) -> Rejected:
+        """Return the error for a request that did not change the job `id`.
 
         The problem type is `otherwise` if the caller has any of `rights` on the job's tube. If not,
         the error reveals the job's existence only to callers who can read it.
         """
-        job, permissions = self._node.machine.jobs.get(request.parts["id"]), request.permissions
+        job, permissions = self._node.machine.jobs.get(id), request.permissions
         if job is None:
             return Rejected("no-such-job")
         if any(permissions.allows(right, job.tube.name) for right in rights):
@@ -149,20 +157,18 @@ class QueueApi:
     async def _read(
         self,
         request: RoutedRequest,
-        query: Callable[[StateMachine, int], Any],
+        query: Callable[[StateMachine, int], _T],
         count_scanned: Callable[[StateMachine], int] = scan_nothing,
-    ) -> Any:
+    ) -> _T:
         """Run a linearizable query and return its result.
 
         `query` receives the state and the log time, and can raise Rejected. `count_scanned` returns
         the number of items that the query scans.
         """
 
-        def checked(machine: StateMachine, now_ms: int, node: int, session: int) -> Any:
-            if request.needs is RequiredPermission.READ and not request.permissions.can_read(
-                request.parts["tube"]
-            ):
-                raise refuse(request.permissions, (Right.READ, request.parts["tube"]))
+        def checked(machine: StateMachine, now_ms: int, node: int, session: int) -> _T:
+            if (tube := request.tube_to_read) and not request.permissions.can_read(tube):
+                raise refuse(request.permissions, (Right.READ, tube))
             return query(machine, now_ms)
 
         with self._exchange(request) as exchange:
@@ -180,5 +186,5 @@ class QueueApi:
             arguments = machine, job, now_ms, request.permissions.readable
             return _PeekedJob(describe_job(*arguments), s.job_view(*arguments))
 
-        peeked: _PeekedJob = await self._read(request, query)
+        peeked = await self._read(request, query)
         return s.with_body(peeked.view, peeked.job)

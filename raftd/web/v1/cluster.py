@@ -129,27 +129,26 @@ class ClusterApi(QueueApi):
         problem = "outcome-unknown" if result.outcome is AdminOutcome.UNKNOWN else "refused"
         raise Rejected(problem, result.text)
 
-    @route("POST", "/v1/cluster/transfer", body=Transfer, **_ADMIN)
-    async def _transfer(self, request: RoutedRequest) -> Cluster:
+    @route("POST", "/v1/cluster/transfer", **_ADMIN)
+    async def _transfer(self, request: RoutedRequest, body: Transfer) -> Cluster:
         """Transfer leadership to another node."""
-        return await self._administer(request, TransferLeadership(request.body.node))
+        return await self._administer(request, TransferLeadership(body.node))
 
-    @route("POST", "/v1/cluster/members", body=NewMember, **_ADMIN)
-    async def _add(self, request: RoutedRequest) -> Cluster:
+    @route("POST", "/v1/cluster/members", **_ADMIN)
+    async def _add(self, request: RoutedRequest, body: NewMember) -> Cluster:
         """Add a member as a learner."""
-        new = request.body
-        address = MemberAddress(new.host, new.peer, new.client)
-        return await self._administer(request, AddMember(new.node, address))
+        address = MemberAddress(body.host, body.peer, body.client)
+        return await self._administer(request, AddMember(body.node, address))
 
     @route("POST", "/v1/cluster/members/{node}/promote", **_ADMIN)
-    async def _promote(self, request: RoutedRequest) -> Cluster:
+    async def _promote(self, request: RoutedRequest, node: int) -> Cluster:
         """Promote a caught-up learner to voter."""
-        return await self._administer(request, PromoteMember(request.parts["node"]))
+        return await self._administer(request, PromoteMember(node))
 
     @route("DELETE", "/v1/cluster/members/{node}", **_ADMIN)
-    async def _remove(self, request: RoutedRequest) -> Cluster:
+    async def _remove(self, request: RoutedRequest, node: int) -> Cluster:
         """Remove a member permanently."""
-        return await self._administer(request, RemoveMember(request.parts["node"]))
+        return await self._administer(request, RemoveMember(node))
 
 
 class _WorkerPage(s.Input):
@@ -167,10 +166,10 @@ class WorkerList(Struct):
 
 
 class WorkerApi(QueueApi):
-    @route("GET", "/v1/workers", query=_WorkerPage)
-    async def _list_workers(self, request: RoutedRequest) -> WorkerList:
+    @route("GET", "/v1/workers")
+    async def _list_workers(self, request: RoutedRequest, page: _WorkerPage) -> WorkerList:
         """List the sessions that hold jobs or wait for them."""
-        after, limit = parse_worker_id(request.query.after), request.query.limit
+        after, limit = parse_worker_id(page.after), page.limit
 
         def query(machine: StateMachine, now_ms: int) -> WorkerList:
             found = find_workers(machine, now_ms, request.permissions, after, limit)
@@ -185,8 +184,8 @@ class WorkerApi(QueueApi):
         RequiredPermission.OPERATE,
         problems=("no-such-worker", *OPERATION_PROBLEMS),
     )
-    async def _end_worker(self, request: RoutedRequest) -> None:
+    async def _end_worker(self, request: RoutedRequest, worker: str) -> None:
         """End the session of a worker, and return its jobs as after a lost connection."""
-        operation = operations.EndWorker(parse_worker_id(request.parts["worker"]))
+        operation = operations.EndWorker(parse_worker_id(worker))
         if isinstance(await self._perform(request, operation), r.NotFound):
             raise Rejected("no-such-worker")

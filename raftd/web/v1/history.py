@@ -16,6 +16,7 @@ from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
+from raftd.wire.client import ErrorInfo
 
 
 class _SeriesQuery(s.Input):
@@ -107,13 +108,24 @@ class EndedJobList(Struct):
     jobs: list[EndedJobView]
 
 
+def _error_view(kind: ErrorInfo) -> ErrorKindView:
+    return ErrorKindView(
+        *(kind.id, kind.title, kind.place, kind.count, kind.recent),
+        *(s.format_time(kind.first_ms), s.format_time(kind.last_ms), kind.tasks),
+        job=kind.job,
+        error=kind.error,
+        traceback=kind.traceback,
+        deleted=kind.deleted,
+    )
+
+
 class HistoryApi(QueueApi):
     """History endpoints. They reply even without a quorum."""
 
-    @route("GET", "/v1/series", query=_SeriesQuery)
-    async def _show_series(self, request: RoutedRequest) -> SeriesView:
+    @route("GET", "/v1/series")
+    async def _show_series(self, request: RoutedRequest, options: _SeriesQuery) -> SeriesView:
         """Show rates, counts and latencies over time."""
-        history, span, permissions = self._node.history, request.query.span, request.permissions
+        history, span, permissions = self._node.history, options.span, request.permissions
         self._check_users_are_known()
         if permissions.can_read_all:
             series = history.series[get_args(Span).index(span)]
@@ -125,32 +137,27 @@ class HistoryApi(QueueApi):
         fields |= {"completed": sums.completed, "failed": sums.failed}
         return SeriesView(sums.step_s, **fields)
 
-    @route("GET", "/v1/tubes/{tube}/series", RequiredPermission.READ, query=_SeriesQuery)
-    async def _show_tube_series(self, request: RoutedRequest) -> TubeSeries:
+    @route("GET", "/v1/tubes/{tube}/series", RequiredPermission.READ)
+    async def _show_tube_series(
+        self, request: RoutedRequest, tube: str, options: _SeriesQuery
+    ) -> TubeSeries:
         """Show a tube's rates, failures, and waiting and running times over time."""
-        return self._node.history.tube_series(self._check_tube(request), request.query.span)
+        self._check_tube(request, tube)
+        return self._node.history.tube_series(tube, options.span)
 
     @route("GET", "/v1/tubes/{tube}/errors", RequiredPermission.READ)
-    async def _list_errors(self, request: RoutedRequest) -> ErrorList:
+    async def _list_errors(self, request: RoutedRequest, tube: str) -> ErrorList:
         """List the kinds of errors with which a tube's jobs have failed in the last week."""
-        kinds = describe_errors(self._node, self._check_tube(request), request.permissions.now_ms)
-        return ErrorList(
-            [
-                ErrorKindView(
-                    *(kind.id, kind.title, kind.place, kind.count, kind.recent),
-                    *(s.format_time(kind.first_ms), s.format_time(kind.last_ms), kind.tasks),
-                    job=kind.job,
-                    error=kind.error,
-                    traceback=kind.traceback,
-                    deleted=kind.deleted,
-                )
-                for kind in kinds
-            ]
-        )
+        self._check_tube(request, tube)
+        kinds = describe_errors(self._node, tube, request.permissions.now_ms)
+        return ErrorList(list(map(_error_view, kinds)))
 
-    @route("GET", "/v1/tubes/{tube}/ended", RequiredPermission.READ, query=_EndedQuery)
-    async def _list_ended(self, request: RoutedRequest) -> EndedJobList:
+    @route("GET", "/v1/tubes/{tube}/ended", RequiredPermission.READ)
+    async def _list_ended(
+        self, request: RoutedRequest, tube: str, options: _EndedQuery
+    ) -> EndedJobList:
         """List a tube's jobs that have ended most recently."""
+        self._check_tube(request, tube)
         return EndedJobList(
             [
                 EndedJobView(
@@ -158,18 +165,16 @@ class HistoryApi(QueueApi):
                     None if job.run_ms is None else job.run_ms / 1000,
                     *(job.attempts, job.task, job.error),
                 )
-                for job in self._node.history.ended(self._check_tube(request))
-                if request.query.outcome in (None, job.outcome)
+                for job in self._node.history.ended(tube)
+                if options.outcome in (None, job.outcome)
             ]
         )
 
-    def _check_tube(self, request: RoutedRequest) -> str:
-        """Return the tube in the path. Raises Rejected unless the caller can read it."""
-        name: str = request.parts["tube"]
+    def _check_tube(self, request: RoutedRequest, name: str) -> None:
+        """Raise Rejected unless the caller can read the tube."""
         self._check_users_are_known()
         if not request.permissions.can_read(name):
             raise refuse(request.permissions, (Right.READ, name))
-        return name
 
     def _check_users_are_known(self) -> None:
         """Raise Rejected if the node has just started, and has not yet applied the users."""

@@ -35,7 +35,7 @@ from raftd.schema.users import Right
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange, has_missed
 from raftd.web.http.problems import RETRY_SOON, Rejected
-from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
+from raftd.web.http.routing import BadRequest, Links, RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import OPERATION_PROBLEMS, QueueApi
 from raftd.wire.schedule_document import Base64
@@ -51,7 +51,7 @@ _PERFORM_PROBLEMS = (*_RESERVATION_PROBLEMS, "older-node")
 _REPORT: dict[str, Any] = {"problems": _PERFORM_PROBLEMS, "repairs_text": True}
 _RESERVED_ID = {"id": "$response.body#/jobs/0/id"}
 _TOKEN = "$response.body#/jobs/0/token"
-_RESERVE_LINKS: dict[str, dict[str, Any]] = {
+_RESERVE_LINKS: Links = {
     "delete": {"parameters": {**_RESERVED_ID, "token": _TOKEN}},
     **{
         name: {"parameters": _RESERVED_ID, "requestBody": {"token": _TOKEN}}
@@ -227,11 +227,6 @@ def _reservation_view(machine: StateMachine, job: Job, body: bytes) -> Reservati
     )
 
 
-def _held(request: RoutedRequest) -> list[operations.JobAndToken]:
-    """Return the job in the path with the token in the body."""
-    return [(request.parts["id"], request.body.token)]
-
-
 def encode_result(completion: Completion, max_bytes: int) -> bytes:
     """Return the result in a delete request. Raises BadRequest."""
     if completion.result is not UNSET and completion.result_base64 is not UNSET:
@@ -249,13 +244,12 @@ def _count_changes(ids: list[int], reply: object) -> ChangedJobs:
 
 
 class JobApi(QueueApi):
-    @route("POST", "/v1/reserve", reply_type=Reservations, body=Reserve, links=_RESERVE_LINKS)
-    async def _reserve(self, request: RoutedRequest) -> None:
+    @route("POST", "/v1/reserve", reply_type=Reservations, links=_RESERVE_LINKS)
+    async def _reserve(self, request: RoutedRequest, body: Reserve) -> None:
         """Reserve jobs, optionally waiting until one is available."""
-        options: Reserve = request.body
-        with self._exchange(request, options.timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
+        with self._exchange(request, body.timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
             exchange.cancel_on_logout()
-            found = await self._reserve_batch(request, exchange)
+            found = await self._reserve_batch(request, exchange, body)
             if found and self._node.gateway.is_stopping:  # the jobs are about to be released
                 raise Rejected("not-committed", "The node is stopping.", RETRY_SOON)
             exchange.cancel_deadline()
@@ -266,9 +260,10 @@ class JobApi(QueueApi):
             if await sent:
                 exchange.session.leave()  # keep the reservations after the session ends
 
-    async def _reserve_batch(self, request: RoutedRequest, exchange: Exchange) -> list[Reservation]:
+    async def _reserve_batch(
+        self, request: RoutedRequest, exchange: Exchange, options: Reserve
+    ) -> list[Reservation]:
         """Reserve as many of the requested jobs as fit in the reply. Raises Rejected."""
-        options: Reserve = request.body
         found: list[Reservation] = []
         size, timeout_ms, has_more = 0, s.ms(options.timeout_s), True
         try:
@@ -298,23 +293,18 @@ class JobApi(QueueApi):
         return found
 
     @route("GET", "/v1/jobs/{id}", problems=("no-such-job",))
-    async def _show_job(self, request: RoutedRequest) -> s.JobView:
+    async def _show_job(self, request: RoutedRequest, id: int) -> s.JobView:
         """Show a job."""
-        id = request.parts["id"]
         return await self._peek_job(request, lambda machine, now_ms: machine.jobs.get(id))
 
-    @route(
-        "GET",
-        "/v1/tubes/{tube}/unique",
-        RequiredPermission.READ,
-        query=_UniqueQuery,
-        problems=("no-such-job",),
-    )
-    async def _show_unique_job(self, request: RoutedRequest) -> s.JobView:
+    @route("GET", "/v1/tubes/{tube}/unique", RequiredPermission.READ, problems=("no-such-job",))
+    async def _show_unique_job(
+        self, request: RoutedRequest, tube: str, options: _UniqueQuery
+    ) -> s.JobView:
         """Show the job that has a unique key."""
 
         def find(machine: StateMachine, now_ms: int) -> Job:
-            job = read_unique_job(machine, request.parts["tube"], request.query.key, now_ms)
+            job = read_unique_job(machine, tube, options.key, now_ms)
             if job is None:
                 raise Rejected("no-such-job", "No job in the tube has this unique key.")
             return job
@@ -322,122 +312,115 @@ class JobApi(QueueApi):
         return await self._peek_job(request, find)
 
     @route(
-        "DELETE",
-        "/v1/jobs/{id}",
-        query=_WithToken,
-        body=Completion,
-        body_is_optional=True,
-        problems=(*_PERFORM_PROBLEMS, "reserved"),
+        "DELETE", "/v1/jobs/{id}", body_is_optional=True, problems=(*_PERFORM_PROBLEMS, "reserved")
     )
-    async def _delete(self, request: RoutedRequest) -> None:
+    async def _delete(
+        self, request: RoutedRequest, id: int, options: _WithToken, body: Completion
+    ) -> None:
         """Delete a job. This requires its token if the job is reserved."""
-        token = request.query.token or 0  # UNSET is false
-        result = encode_result(request.body, self._node.max_result_size)
-        operation = operations.Delete([(request.parts["id"], token)], result)
+        token = options.token or 0  # UNSET is false
+        result = encode_result(body, self._node.max_result_size)
+        operation = operations.Delete([(id, token)], result)
         if has_missed(await self._perform(request, operation)):
-            job = self._node.machine.jobs.get(request.parts["id"])
+            job = self._node.machine.jobs.get(id)
             is_reserved = job is not None and job.state == JobState.RESERVED
             rights = [Right.WORK] if token or is_reserved else []
             rights += [Right.MANAGE] if not token else []
-            raise self._explain(request, "stale-token" if token else "reserved", *rights)
+            raise self._explain(request, id, "stale-token" if token else "reserved", *rights)
 
-    @route("POST", "/v1/jobs/{id}/release", body=Release, problems=_RESERVATION_PROBLEMS)
-    async def _release(self, request: RoutedRequest) -> None:
+    @route("POST", "/v1/jobs/{id}/release", problems=_RESERVATION_PROBLEMS)
+    async def _release(self, request: RoutedRequest, id: int, body: Release) -> None:
         """Release a job, making it ready immediately or after a delay."""
-        options: Release = request.body
-        operation = operations.Release(_held(request), s.ms(options.delay_s), options.priority)
+        operation = operations.Release([(id, body.token)], s.ms(body.delay_s), body.priority)
         await self._change_job(request, operation)
 
-    @route("POST", "/v1/jobs/{id}/fail", body=Retry, **_REPORT)
-    async def _fail(self, request: RoutedRequest) -> None:
+    @route("POST", "/v1/jobs/{id}/fail", **_REPORT)
+    async def _fail(self, request: RoutedRequest, id: int, body: Retry) -> None:
         """Record a failed attempt. The job is retried unless it has no attempts left."""
-        retry: Retry = request.body
         operation = operations.Fail(
-            _held(request),
-            delay_ms=s.ms(retry.delay_s or 0),
-            error=retry.error,
-            unless_backoff=retry.unless_backoff or retry.delay_s == 0,
-            default_backoff=retry.delay_s is None,
-            traceback=retry.traceback,
+            [(id, body.token)],
+            delay_ms=s.ms(body.delay_s or 0),
+            error=body.error,
+            unless_backoff=body.unless_backoff or body.delay_s == 0,
+            default_backoff=body.delay_s is None,
+            traceback=body.traceback,
         )
         await self._change_job(request, operation)
 
-    @route("POST", "/v1/jobs/{id}/dead-letter", body=Failure, **_REPORT)
-    async def _dead_letter(self, request: RoutedRequest) -> None:
+    @route("POST", "/v1/jobs/{id}/dead-letter", **_REPORT)
+    async def _dead_letter(self, request: RoutedRequest, id: int, body: Failure) -> None:
         """Move a job to the dead letter tube now, or bury it if the policy does not name one."""
-        failure: Failure = request.body
-        operation = operations.DeadLetter(_held(request), failure.error, failure.traceback)
+        operation = operations.DeadLetter([(id, body.token)], body.error, body.traceback)
         await self._change_job(request, operation)
 
-    @route("POST", "/v1/jobs/{id}/bury", body=Bury, **_REPORT)
-    async def _bury(self, request: RoutedRequest) -> None:
+    @route("POST", "/v1/jobs/{id}/bury", **_REPORT)
+    async def _bury(self, request: RoutedRequest, id: int, body: Bury) -> None:
         """Bury a job until it is kicked."""
-        bury: Bury = request.body
-        operation = operations.Bury(_held(request), bury.priority, bury.error, bury.traceback)
+        operation = operations.Bury([(id, body.token)], body.priority, body.error, body.traceback)
         await self._change_job(request, operation)
 
-    @route("POST", "/v1/jobs/{id}/touch", body=Held, problems=_RESERVATION_PROBLEMS)
-    async def _touch(self, request: RoutedRequest) -> Touched:
+    @route("POST", "/v1/jobs/{id}/touch", problems=_RESERVATION_PROBLEMS)
+    async def _touch(self, request: RoutedRequest, id: int, body: Held) -> Touched:
         """Touch a job to restart its time to run."""
-        return await self._update_reservation(request, operations.Touch(_held(request)))
+        return await self._update_reservation(request, operations.Touch([(id, body.token)]))
 
-    @route("POST", "/v1/jobs/{id}/progress", body=Progress, **_REPORT)
-    async def _report_progress(self, request: RoutedRequest) -> Touched:
+    @route("POST", "/v1/jobs/{id}/progress", **_REPORT)
+    async def _report_progress(self, request: RoutedRequest, id: int, body: Progress) -> Touched:
         """Report the progress of a reserved job. This does not restart its time to run."""
-        progress: Progress = request.body
-        text = progress.text[:MAX_PROGRESS_LENGTH]
-        operation = operations.ReportProgress(_held(request), progress.fraction, text)
+        text = body.text[:MAX_PROGRESS_LENGTH]
+        operation = operations.ReportProgress([(id, body.token)], body.fraction, text)
         return await self._update_reservation(request, operation)
 
     async def _update_reservation(
         self, request: RoutedRequest, operation: operations.Touch | operations.ReportProgress
     ) -> Touched:
-        """Run an operation after which the job is still reserved. Raises Rejected."""
+        """Run an operation after which its job is still reserved. Raises Rejected."""
+        id, token = operation.jobs[0]
         is_missed = has_missed(await self._perform(request, operation))
-        job = self._node.machine.jobs.get(request.parts["id"])
+        job = self._node.machine.jobs.get(id)
         if job is None:  # it can also have been deleted after the operation
             raise Rejected("no-such-job")
         if is_missed:
             # A touch does not report refusals. A valid token is refused if it is another user's.
-            is_refused = job.state is JobState.RESERVED and job.token == request.body.token
+            is_refused = job.state is JobState.RESERVED and job.token == token
             if is_refused and request.permissions.can_read(job.tube.name):
                 raise Rejected("not-authorized")
-            raise self._explain(request, "stale-token", Right.WORK)
+            raise self._explain(request, id, "stale-token", Right.WORK)
         is_cancelled = job.id in self._node.machine.tracking.cancelled
         return Touched(s.format_time(job.deadline_ms), is_cancelled)
 
     @route(
         "POST", "/v1/jobs/{id}/kick", problems=("no-such-job", "not-kickable", "outcome-unknown")
     )
-    async def _kick_job(self, request: RoutedRequest) -> None:
+    async def _kick_job(self, request: RoutedRequest, id: int) -> None:
         """Kick a buried or delayed job."""
-        operation = operations.KickJobs([request.parts["id"]])
+        operation = operations.KickJobs([id])
         await self._change_job(request, operation, "not-kickable", Right.MANAGE)
 
     @route("POST", "/v1/jobs/{id}/cancel", problems=("no-such-job", *OPERATION_PROBLEMS))
-    async def _cancel(self, request: RoutedRequest) -> None:
+    async def _cancel(self, request: RoutedRequest, id: int) -> None:
         """Cancel a job. A reserved job is marked, and removed when its reservation ends."""
-        operation = operations.CancelJobs([request.parts["id"]])
+        operation = operations.CancelJobs([id])
         await self._change_job(request, operation, "no-such-job", Right.MANAGE)
 
-    @route("POST", "/v1/jobs/cancel", body=JobIds, problems=OPERATION_PROBLEMS)
-    async def _cancel_many(self, request: RoutedRequest) -> ChangedJobs:
+    @route("POST", "/v1/jobs/cancel", problems=OPERATION_PROBLEMS)
+    async def _cancel_many(self, request: RoutedRequest, body: JobIds) -> ChangedJobs:
         """Cancel several jobs."""
-        ids = list(dict.fromkeys(request.body.ids))
+        ids = list(dict.fromkeys(body.ids))
         return _count_changes(ids, await self._perform(request, operations.CancelJobs(ids)))
 
-    @route("POST", "/v1/jobs/delete", body=JobIds, problems=OPERATION_PROBLEMS)
-    async def _delete_many(self, request: RoutedRequest) -> ChangedJobs:
+    @route("POST", "/v1/jobs/delete", problems=OPERATION_PROBLEMS)
+    async def _delete_many(self, request: RoutedRequest, body: JobIds) -> ChangedJobs:
         """Delete several jobs. Reserved jobs are not changed."""
-        ids = list(dict.fromkeys(request.body.ids))
+        ids = list(dict.fromkeys(body.ids))
         operation = operations.Delete([(id, 0) for id in ids])
         return _count_changes(ids, await self._perform(request, operation))
 
-    @route("POST", "/v1/jobs/finish", body=FinishedJobs, problems=OPERATION_PROBLEMS)
-    async def _finish_many(self, request: RoutedRequest) -> ChangedJobs:
+    @route("POST", "/v1/jobs/finish", problems=OPERATION_PROBLEMS)
+    async def _finish_many(self, request: RoutedRequest, body: FinishedJobs) -> ChangedJobs:
         """Delete several reserved jobs. A job is unchanged if its reservation has ended."""
         # If a job occurs twice, only its newer reservation can still exist.
-        given: list[FinishedJob] = sorted(request.body.jobs, key=lambda job: job.token)
+        given = sorted(body.jobs, key=lambda job: job.token)
         jobs = {job.id: job for job in given}.values()
         by_result: dict[bytes, list[operations.JobAndToken]] = {}
         for job in jobs:
@@ -455,9 +438,9 @@ class JobApi(QueueApi):
         return ChangedJobs(len(jobs) - len(unchanged), sorted(unchanged))
 
     @route("GET", "/v1/jobs/{id}/history", problems=("no-such-job",))
-    async def _history(self, request: RoutedRequest) -> History:
+    async def _history(self, request: RoutedRequest, id: int) -> History:
         """Show the history of a job."""
-        id, recent = request.parts["id"], self._node.job_events
+        recent = self._node.job_events
 
         def query(machine: StateMachine, now_ms: int) -> History:
             job: Job | None = machine.jobs.get(id)

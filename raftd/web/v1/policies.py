@@ -15,7 +15,7 @@ from raftd.jobs.model.tube import Tube
 from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_REPLAY_JOBS, MAX_SEARCH_LENGTH
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.policy import PolicyChange
 from raftd.server.auth.read_permissions import (
     estimate_scan_steps,
     hide_unreadable_dead_letter,
@@ -114,18 +114,16 @@ class Replayed(Struct):
 
 
 def _policy_view(tube: Tube, readable: Container[str]) -> TubePolicy:
-    """Serialize the policy of `tube`. `readable` contains the tubes that the caller can
-    read."""
+    """Return the policy of `tube`, without a dead letter tube that is not in `readable`."""
     assert tube.policy is not None
     policy = to_document(hide_unreadable_dead_letter(tube.policy, readable))
     return TubePolicy(tube.name, tube.version, policy)
 
 
 class PolicyApi(QueueApi):
-    @route("GET", "/v1/policies", query=Page)
-    async def _list_policies(self, request: RoutedRequest) -> PolicyList:
+    @route("GET", "/v1/policies")
+    async def _list_policies(self, request: RoutedRequest, page: Page) -> PolicyList:
         """List policies, sorted by tube."""
-        page = request.query
 
         def query(machine: StateMachine, now_ms: int) -> PolicyList:
             known, readable = machine.policies.tubes, request.permissions.readable
@@ -139,46 +137,41 @@ class PolicyApi(QueueApi):
         )
 
     @route("GET", "/v1/tubes/{tube}/policy", RequiredPermission.READ, problems=("no-policy",))
-    async def _show_policy(self, request: RoutedRequest) -> TubePolicy:
+    async def _show_policy(self, request: RoutedRequest, tube: str) -> TubePolicy:
         """Show a tube's policy."""
 
         def query(machine: StateMachine, now_ms: int) -> TubePolicy:
-            tube = machine.policies.tubes.get(request.parts["tube"])
-            if tube is None:
+            if tube not in machine.policies.tubes:
                 raise Rejected("no-policy")
-            return _policy_view(tube, request.permissions.readable)
+            return _policy_view(machine.policies.tubes[tube], request.permissions.readable)
 
         return await self._read(request, query)
 
     @route(
         "PUT",
         "/v1/tubes/{tube}/policy",
-        query=Version,
-        body=PolicyDocument,
         problems=("bad-policy", "policy-changed", *OPERATION_PROBLEMS),
     )
-    async def _set_policy(self, request: RoutedRequest) -> TubePolicy:
+    async def _set_policy(
+        self, request: RoutedRequest, tube: str, version: Version, body: PolicyDocument
+    ) -> TubePolicy:
         """Set or replace a tube's policy."""
         try:
-            policy = to_policy(request.body)
+            policy = to_policy(body)
         except ValueError as error:
             raise Rejected("bad-policy", str(error)) from None
-        version = await self._change_policy(request, policy)
-        return TubePolicy(request.parts["tube"], version, to_document(policy))
+        new_version = await self._change_policy(
+            request, PolicyChange(tube, policy, version.expected)
+        )
+        return TubePolicy(tube, new_version, to_document(policy))
 
-    @route(
-        "DELETE",
-        "/v1/tubes/{tube}/policy",
-        query=Version,
-        problems=("policy-changed", *OPERATION_PROBLEMS),
-    )
-    async def _unset_policy(self, request: RoutedRequest) -> None:
+    @route("DELETE", "/v1/tubes/{tube}/policy", problems=("policy-changed", *OPERATION_PROBLEMS))
+    async def _unset_policy(self, request: RoutedRequest, tube: str, version: Version) -> None:
         """Remove a tube's policy."""
-        await self._change_policy(request, None)
+        await self._change_policy(request, PolicyChange(tube, None, version.expected))
 
-    async def _change_policy(self, request: RoutedRequest, policy: Policy | None) -> int:
+    async def _change_policy(self, request: RoutedRequest, change: PolicyChange) -> int:
         """Set or remove the policy. Return its version. Raises Rejected."""
-        change = PolicyChange(request.parts["tube"], policy, request.query.expected)
         change = keep_hidden_dead_letter(request.permissions, change)
         match await self._perform(request, operations.SetPolicies([change])):
             case r.PoliciesSet(version=version):
@@ -195,11 +188,12 @@ class PolicyApi(QueueApi):
                 )
         raise Rejected("bad-policy", f"cannot create policy: limit of {MAX_POLICIES:,} reached")
 
-    @route("GET", "/v1/tubes/{tube}/dead", RequiredPermission.READ, query=_DeadQuery)
-    async def _count_dead(self, request: RoutedRequest) -> DeadCount:
+    @route("GET", "/v1/tubes/{tube}/dead", RequiredPermission.READ)
+    async def _count_dead(
+        self, request: RoutedRequest, tube: str, filters: _DeadQuery
+    ) -> DeadCount:
         """Count dead letters and buried jobs."""
-        filters: _DeadQuery = request.query
-        selection = _selection(request, filters)
+        selection = _selection(tube, filters)
 
         def query(machine: StateMachine, now_ms: int) -> DeadCount:
             # Exclude jobs that die or are buried later. Their timestamps are at least the current
@@ -218,38 +212,27 @@ class PolicyApi(QueueApi):
             request, query, lambda machine: min(len(machine.jobs), MAX_COUNTED_JOBS)
         )
 
-    @route(
-        "POST",
-        "/v1/tubes/{tube}/replay",
-        body=Replay,
-        body_is_optional=True,
-        problems=OPERATION_PROBLEMS,
-    )
-    async def _replay(self, request: RoutedRequest) -> Replayed:
+    @route("POST", "/v1/tubes/{tube}/replay", body_is_optional=True, problems=OPERATION_PROBLEMS)
+    async def _replay(self, request: RoutedRequest, tube: str, body: Replay) -> Replayed:
         """Move, kick or delete one batch of dead letters and buried jobs."""
-        filters: Replay = request.body
-        selection = _selection(request, filters)
-        operation = hide_unreadable_origin(
-            request.permissions,
-            operations.Replay(
-                selection, filters.action, filters.to or "", filters.after, filters.ids or ()
-            ),
+        selection = _selection(tube, body)
+        operation = operations.Replay(
+            selection, body.action, body.to or "", body.after, body.ids or ()
         )
-        reply = await self._perform(request, operation)
+        reply = await self._perform(request, hide_unreadable_origin(request.permissions, operation))
         return Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
 
-    @route("POST", "/v1/tubes/{tube}/clear", body=Clear, problems=OPERATION_PROBLEMS)
-    async def _clear(self, request: RoutedRequest) -> Replayed:
+    @route("POST", "/v1/tubes/{tube}/clear", problems=OPERATION_PROBLEMS)
+    async def _clear(self, request: RoutedRequest, tube: str, body: Clear) -> Replayed:
         """Delete one batch of a tube's jobs in a given state."""
-        body: Clear = request.body
-        operation = operations.Clear(request.parts["tube"], body.state, after=body.after)
+        operation = operations.Clear(tube, body.state, after=body.after)
         reply = await self._perform(request, operation)
         return Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
 
 
-def _selection(request: RoutedRequest, filters: _DeadQuery | Replay) -> operations.Selection:
+def _selection(tube: str, filters: _DeadQuery | Replay) -> operations.Selection:
     return operations.Selection(
-        request.parts["tube"],
+        tube,
         filters.error,
         filters.origin or "",
         _to_time_ms(filters.from_, "from"),

@@ -20,7 +20,8 @@ from raftd.schema import replies as r
 from raftd.schema.levels import FINGERPRINTS_LEVEL, TRACKING_LEVEL
 from raftd.schema.users import Right
 from raftd.web.http.problems import RETRY_SOON, Rejected
-from raftd.web.http.routing import BadRequest, RoutedRequest, convert, refuse, route
+from raftd.web.http.routing import BadRequest, Links, RoutedRequest, convert, refuse, route
+from raftd.web.http.site import HttpRequest
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import OPERATION_PROBLEMS, QueueApi
 from raftd.wire.fingerprints import compute_fingerprint
@@ -42,7 +43,7 @@ JOB_PROBLEMS = ("bad-job", "no-waiting-parent", "job-too-large", "tube-full", *O
 _ENCODING = "Content-Encoding"
 _OLD_FINGERPRINT_BYTES = 16
 _FIRST_JOB_ID = {"id": "$response.body#/ids/0"}
-_PUT_LINKS: dict[str, dict[str, Any]] = {
+_PUT_LINKS: Links = {
     **{
         name: {"parameters": _FIRST_JOB_ID}
         for name in ("show_job", "delete", "kick_job", "cancel", "outcome", "history", "close")
@@ -157,18 +158,19 @@ class PutApi(QueueApi):
         status=201,
         also=(200,),
         body=NewJobs,
-        query=_Targets,
         raw=_Options,
         key=Key,
         problems=("no-such-tube", "key-reused", "draining", *JOB_PROBLEMS),
         links=_PUT_LINKS,
     )
-    async def _put(self, request: RoutedRequest) -> s.Stored | None:
+    async def _put(
+        self, request: RoutedRequest, tube: str, targets: _Targets, body: NewJobs | bytes
+    ) -> s.Stored | None:
         """Put one or more jobs atomically, and copy them to any tubes listed in `copy_to`."""
-        given = _read_jobs(request)
-        put = self._parse_put(request, given)
+        given = _read_jobs(request.call, body)
+        put = self._parse_put(request.call, tube, targets, given)
         fingerprints = _list_fingerprints(put, given, self._node.machine.level)
-        if isinstance(request.body, bytes):
+        if isinstance(body, bytes):
             put = await self._add_encoding(put, request.call.header(_ENCODING))
         reply = await self._submit_put(request, put, fingerprints)
         match reply:
@@ -239,17 +241,18 @@ class PutApi(QueueApi):
             raise Rejected("draining")
         return reply
 
-    def _parse_put(self, request: RoutedRequest, given: list[NewJob]) -> operations.Put:
+    def _parse_put(
+        self, call: HttpRequest, tube: str, targets: _Targets, given: list[NewJob]
+    ) -> operations.Put:
         """Return the operation for a request, without its fingerprint. Raises BadRequest."""
-        tube: str = request.parts["tube"]
-        raw_key = request.call.header("Idempotency-Key")
+        raw_key = call.header("Idempotency-Key")
         key = convert(raw_key, Key, "Idempotency-Key") if raw_key is not None else ""
         put = msgspec.structs.replace(
             to_put(self._node.machine, tube, given),
             key=key,
             unique=_unique(given[0]),
-            copy_to=tuple(request.query.copy_to),
-            only_existing=request.query.only_existing,
+            copy_to=tuple(targets.copy_to),
+            only_existing=targets.only_existing,
             open_ms=s.ms(given[0].open_s or 0),
         )
         if len(given) > 1:
@@ -282,20 +285,18 @@ def to_put(machine: StateMachine, tube: str, given: Sequence[JobFields]) -> oper
     )
 
 
-def _read_jobs(request: RoutedRequest) -> list[NewJob]:
+def _read_jobs(call: HttpRequest, body: NewJobs | bytes) -> list[NewJob]:
     """Return the jobs in the body, with the options in the request headers. Raises BadRequest."""
-    body, options = request.body, _read_options(request)
+    options = _read_options(call)
     if isinstance(body, bytes):
         return [NewJob(base64=body, **options)]
     jobs = body if isinstance(body, list) else [body]
     return [_add_options(job, options) for job in jobs] if options else jobs
 
 
-def _read_options(request: RoutedRequest) -> dict[str, Any]:
+def _read_options(call: HttpRequest) -> dict[str, Any]:
     """Return the fields of `NewJob` that the request headers specify. Raises BadRequest."""
-    headers = {
-        name: value for name in _OPTION_HEADERS if (value := request.call.header(name)) is not None
-    }
+    headers = {name: value for name in _OPTION_HEADERS if (value := call.header(name)) is not None}
     if not headers:
         return {}
     options = msgspec.structs.asdict(convert(headers, _Options, "request headers"))

@@ -51,10 +51,10 @@ class Result(Struct):
 
 
 class ResultApi(QueueApi):
-    @route("GET", "/v1/jobs/{id}/outcome", query=_WaitQuery, problems=("no-such-job", "older-node"))
-    async def _outcome(self, request: RoutedRequest) -> Outcome:
+    @route("GET", "/v1/jobs/{id}/outcome", problems=("no-such-job", "older-node"))
+    async def _outcome(self, request: RoutedRequest, id: int, options: _WaitQuery) -> Outcome:
         """Show the outcome and result of a job, optionally waiting until it ends."""
-        id, timeout_s, waits = request.parts["id"], request.query.timeout_s, self._node.job_waits
+        timeout_s, waits = options.timeout_s, self._node.job_waits
         await self._require(WaitRequest.since)
         with self._exchange(request, timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
             exchange.cancel_on_logout()
@@ -75,9 +75,8 @@ class ResultApi(QueueApi):
         return Outcome(id, found.outcome, found.tube, found.attempts, found.error or None, **result)
 
     @route("GET", "/v1/jobs/{id}/result", problems=("no-result",))
-    async def _result(self, request: RoutedRequest) -> Result:
+    async def _result(self, request: RoutedRequest, id: int) -> Result:
         """Show the result of a finished job, if the tube policy retains results."""
-        id = request.parts["id"]
 
         def query(machine: StateMachine, now_ms: int) -> Result:
             found = machine.policies.finished.find(id, now_ms)

@@ -51,10 +51,9 @@ def _schedule_view(
 
 
 class ScheduleApi(QueueApi):
-    @route("GET", "/v1/schedules", query=Page)
-    async def _list_schedules(self, request: RoutedRequest) -> ScheduleList:
+    @route("GET", "/v1/schedules")
+    async def _list_schedules(self, request: RoutedRequest, page: Page) -> ScheduleList:
         """List schedules, sorted by name, without bodies."""
-        page = request.query
 
         def query(machine: StateMachine, now_ms: int) -> ScheduleList:
             known, readable = machine.schedules.by_name, request.permissions.readable
@@ -71,11 +70,11 @@ class ScheduleApi(QueueApi):
         )
 
     @route("GET", "/v1/schedules/{name}", problems=("no-schedule",))
-    async def _show_schedule(self, request: RoutedRequest) -> ScheduleView:
+    async def _show_schedule(self, request: RoutedRequest, name: str) -> ScheduleView:
         """Show a schedule."""
 
         def query(machine: StateMachine, now_ms: int) -> ScheduleView:
-            schedule = machine.schedules.by_name.get(request.parts["name"])
+            schedule = machine.schedules.by_name.get(name)
             if schedule is None or not request.permissions.can_read(schedule.plan.tube):
                 raise Rejected("no-schedule")
             return _schedule_view(machine, schedule)
@@ -85,14 +84,14 @@ class ScheduleApi(QueueApi):
     @route(
         "PUT",
         "/v1/schedules/{name}",
-        query=Version,
-        body=ScheduleDocument,
         problems=("bad-schedule", "schedule-changed", "job-too-large", *_PROBLEMS),
     )
-    async def _set_schedule(self, request: RoutedRequest) -> ScheduleView:
+    async def _set_schedule(
+        self, request: RoutedRequest, name: str, version: Version, body: ScheduleDocument
+    ) -> ScheduleView:
         """Create or replace a schedule. Setting an unchanged schedule has no effect."""
         try:
-            plan = to_plan(request.body)
+            plan = to_plan(body)
         except ValueError as error:
             raise Rejected("bad-schedule", str(error)) from None
         if problem := find_problem(plan):
@@ -102,35 +101,24 @@ class ScheduleApi(QueueApi):
         with Exchange(self._node, self._clock, request.call) as exchange:
             if problem := await exchange.compute(lambda: find_time_problem(plan), CRON_STEPS):
                 raise Rejected("bad-schedule", problem)
-        operation = operations.SetSchedule(request.parts["name"], plan, request.query.expected)
+        operation = operations.SetSchedule(name, plan, version.expected)
         reply = await self._submit(request, operation)
         machine = self._node.machine
         # A one-time schedule that has run no longer exists.
         schedule = machine.schedules.by_name.get(operation.name)
         return _schedule_view(machine, schedule or Schedule(operation.name, reply.version, plan))
 
-    @route(
-        "DELETE",
-        "/v1/schedules/{name}",
-        query=Version,
-        problems=("schedule-changed", *OPERATION_PROBLEMS),
-    )
-    async def _remove_schedule(self, request: RoutedRequest) -> None:
+    @route("DELETE", "/v1/schedules/{name}", problems=("schedule-changed", *OPERATION_PROBLEMS))
+    async def _remove_schedule(self, request: RoutedRequest, name: str, version: Version) -> None:
         """Remove a schedule. Existing jobs are not affected."""
-        name = request.parts["name"]
-        await self._submit(request, operations.SetSchedule(name, None, request.query.expected))
+        await self._submit(request, operations.SetSchedule(name, None, version.expected))
 
-    @route(
-        "POST",
-        "/v1/schedules/{name}/pause",
-        body=PauseSchedule,
-        body_is_optional=True,
-        problems=_PROBLEMS,
-    )
-    async def _pause_schedule(self, request: RoutedRequest) -> ScheduleView:
+    @route("POST", "/v1/schedules/{name}/pause", body_is_optional=True, problems=_PROBLEMS)
+    async def _pause_schedule(
+        self, request: RoutedRequest, name: str, body: PauseSchedule
+    ) -> ScheduleView:
         """Pause or resume a schedule."""
-        name = request.parts["name"]
-        await self._submit(request, operations.PauseSchedule(name, request.body.paused))
+        await self._submit(request, operations.PauseSchedule(name, body.paused))
         schedule = self._node.machine.schedules.by_name.get(name)
         if schedule is None:  # removed concurrently
             raise Rejected("no-schedule")
@@ -142,9 +130,9 @@ class ScheduleApi(QueueApi):
         status=201,
         problems=("tube-full", "job-too-large", *_PROBLEMS),
     )
-    async def _run_schedule(self, request: RoutedRequest) -> s.Stored:
+    async def _run_schedule(self, request: RoutedRequest, name: str) -> s.Stored:
         """Put a schedule's job now."""
-        reply = await self._submit(request, operations.RunSchedule(request.parts["name"]))
+        reply = await self._submit(request, operations.RunSchedule(name))
         return s.Stored([reply.first])
 
     async def _submit(self, request: RoutedRequest, operation: operations.ScheduleOperation) -> Any:

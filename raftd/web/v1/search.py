@@ -166,22 +166,15 @@ def _describe_with_bodies(
 
 
 class SearchApi(QueueApi):
-    @route(
-        "GET",
-        "/v1/tubes/{tube}/jobs",
-        RequiredPermission.READ,
-        query=_JobPage,
-        problems=("no-such-tube",),
-    )
-    async def _list_jobs(self, request: RoutedRequest) -> JobList:
+    @route("GET", "/v1/tubes/{tube}/jobs", RequiredPermission.READ, problems=("no-such-tube",))
+    async def _list_jobs(self, request: RoutedRequest, tube: str, page: _JobPage) -> JobList:
         """List a tube's jobs in a given state, by default without bodies."""
-        page: _JobPage = request.query
         listed = JobList([], "", False)
 
         def query(machine: StateMachine, now_ms: int) -> JobsFound:
             """Fill in `listed`, and return the jobs whose bodies the node must load."""
-            tube, retries = find_tube(machine, request.parts["tube"]), self._node.history.retries
-            positions, end = _select_jobs(machine, tube, page, retries)
+            retries = self._node.history.retries
+            positions, end = _select_jobs(machine, find_tube(machine, tube), page, retries)
             jobs, readable = [machine.jobs[id] for _, id in positions], request.permissions.readable
             listed.jobs = [s.job_view(machine, job, now_ms, readable) for job in jobs]
             for view in listed.jobs if page.state == "retrying" else ():
@@ -194,7 +187,7 @@ class SearchApi(QueueApi):
             return JobsFound(_describe_with_bodies(machine, wanted, now_ms, readable), 0, True)
 
         scanned = MAX_COUNTED_JOBS if page.state in ("reserved", "retrying") else page.limit
-        loaded: JobsFound = await self._read(request, query, lambda machine: scanned)
+        loaded = await self._read(request, query, lambda machine: scanned)
         infos = {info.id: info for info in loaded.jobs}
         listed.jobs = [
             s.with_body(view, infos[view.id], page.body_bytes) if view.id in infos else view
@@ -202,19 +195,12 @@ class SearchApi(QueueApi):
         ]
         return listed
 
-    @route(
-        "GET",
-        "/v1/tubes/{tube}/search",
-        RequiredPermission.READ,
-        query=_SearchQuery,
-        problems=("bad-search",),
-    )
-    async def _search(self, request: RoutedRequest) -> Matches:
+    @route("GET", "/v1/tubes/{tube}/search", RequiredPermission.READ, problems=("bad-search",))
+    async def _search(self, request: RoutedRequest, tube: str, query: _SearchQuery) -> Matches:
         """Run one step of a search for the jobs that meet all given conditions."""
-        query: _SearchQuery = request.query
         headers = tuple(header.partition("=")[::2] for header in query.header)
         search = Search(
-            *(request.parts["tube"], query.state, query.body, query.error, headers),
+            *(tube, query.state, query.body, query.error, headers),
             *(query.origin or "", query.group, query.parent or 0, query.error_kind or ""),
         )
         body_bytes = None if query.body_bytes is UNSET else query.body_bytes

@@ -81,12 +81,11 @@ class SessionApi:
         "/v1/session",
         reply_type=SessionView,
         status=201,
-        body=NewSession,
         body_is_optional=True,
         changes_only_session=True,
         problems=("no-users",),
     )
-    async def _sign_in(self, request: RoutedRequest) -> None:
+    async def _sign_in(self, request: RoutedRequest, body: NewSession) -> None:
         """Start a browser session. The reply sets a cookie for later requests."""
         call = request.call
         if call.login is None or not self._node.has_users:
@@ -98,7 +97,7 @@ class SessionApi:
         if previous is not None:
             self._sessions.end(previous)
         session = call.session = self._sessions.begin(
-            call.login, request.permissions.identity, request.body.is_read_only
+            call.login, request.permissions.identity, body.is_read_only
         )
         call.reply_json(
             201,

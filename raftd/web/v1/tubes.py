@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -11,7 +11,6 @@ from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.tube import Tube
-from raftd.jobs.workflows.turns import find_next
 from raftd.limits import (
     ENDLESS_PAUSE_MS,
     MAX_JOBS_PER_OPERATION,
@@ -24,15 +23,16 @@ from raftd.schema import replies as r
 from raftd.schema.users import Right
 from raftd.server.auth.read_permissions import estimate_scan_steps
 from raftd.server.context import ServerContext
+from raftd.server.native.reads import find_first
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import Exchange
 from raftd.web.http.problems import Rejected
-from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse, route
+from raftd.web.http.routing import Links, RequiredPermission, RoutedRequest, refuse, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import OPERATION_PROBLEMS, QueueApi, find_tube, get_queue
 from raftd.web.v1.tube_listing import TubePage, TubeTable, parse_cursor
 
-_TUBE_LINKS: dict[str, dict[str, Any]] = {
+_TUBE_LINKS: Links = {
     name: {"parameters": {"tube": "$request.path.tube"}}
     for name in ("show_tube", "undeclare", "pause", "resume", "peek", "kick")
 }
@@ -103,10 +103,9 @@ class TubeApi(QueueApi):
         super().__init__(node, clock, context)
         self._table = table
 
-    @route("GET", "/v1/tubes", query=TubePage, problems=("bad-place",))
-    async def _list_tubes(self, request: RoutedRequest) -> TubeList:
+    @route("GET", "/v1/tubes", problems=("bad-place",))
+    async def _list_tubes(self, request: RoutedRequest, page: TubePage) -> TubeList:
         """List tubes, sorted by name or by a value such as the number of jobs."""
-        page: TubePage = request.query
         parse_cursor(page)
         if page.sort != "name":
             await wait_for(self._table.refresh, self._node.machine, page.sort)
@@ -127,57 +126,51 @@ class TubeApi(QueueApi):
     @route(
         "PUT", "/v1/tubes/{tube}", problems=("no-such-tube", "outcome-unknown"), links=_TUBE_LINKS
     )
-    async def _declare(self, request: RoutedRequest) -> s.TubeView:
+    async def _declare(self, request: RoutedRequest, tube: str) -> s.TubeView:
         """Declare a tube, so that it persists even when empty."""
-        await self._perform(request, operations.Declare(request.parts["tube"]))
-        return self._view(self._node.machine, request.parts["tube"])
+        await self._perform(request, operations.Declare(tube))
+        return self._view(self._node.machine, tube)
 
     def _view(self, machine: StateMachine, name: str, now_ms: int = 0) -> s.TubeView:
         """Serialize the tube. Raises Rejected if it does not exist."""
         return self._table.view(machine, find_tube(machine, name), now_ms or machine.now_ms)
 
     @route("GET", "/v1/tubes/{tube}", RequiredPermission.READ, problems=("no-such-tube",))
-    async def _show_tube(self, request: RoutedRequest) -> s.TubeView:
+    async def _show_tube(self, request: RoutedRequest, tube: str) -> s.TubeView:
         """Show a tube."""
-        return await self._read(
-            request, lambda machine, now_ms: self._view(machine, request.parts["tube"], now_ms)
-        )
+        return await self._read(request, lambda machine, now_ms: self._view(machine, tube, now_ms))
 
     @route(
         "DELETE",
         "/v1/tubes/{tube}",
         problems=("no-such-tube", "not-declared", "tube-not-empty", "outcome-unknown"),
     )
-    async def _undeclare(self, request: RoutedRequest) -> None:
+    async def _undeclare(self, request: RoutedRequest, tube: str) -> None:
         """Delete an empty declared tube."""
-        reply = await self._perform(request, operations.Undeclare(request.parts["tube"]))
+        reply = await self._perform(request, operations.Undeclare(tube))
         if isinstance(reply, r.NotEmpty):
             raise Rejected("tube-not-empty", f"The tube has {reply.count} jobs. Delete them first.")
         if not isinstance(reply, r.Deleted):
-            is_known = request.parts["tube"] in self._node.machine.tubes
+            is_known = tube in self._node.machine.tubes
             raise Rejected("not-declared" if is_known else "no-such-tube")
 
     @route(
         "POST",
         "/v1/tubes/{tube}/pause",
-        body=Pause,
         body_is_optional=True,
         problems=("no-such-tube", "outcome-unknown"),
     )
-    async def _pause(self, request: RoutedRequest) -> s.TubeView:
+    async def _pause(self, request: RoutedRequest, tube: str, body: Pause) -> s.TubeView:
         """Pause a tube, so that its jobs cannot be reserved."""
-        seconds = request.body.seconds
-        return await self._set_pause(
-            request, ENDLESS_PAUSE_MS if seconds is UNSET else s.ms(seconds)
-        )
+        pause_ms = ENDLESS_PAUSE_MS if body.seconds is UNSET else s.ms(body.seconds)
+        return await self._set_pause(request, tube, pause_ms)
 
     @route("POST", "/v1/tubes/{tube}/resume", problems=("outcome-unknown",))
-    async def _resume(self, request: RoutedRequest) -> s.TubeView:
+    async def _resume(self, request: RoutedRequest, tube: str) -> s.TubeView:
         """End the pause of a tube, if it has one."""
-        return await self._set_pause(request, 0)
+        return await self._set_pause(request, tube, 0)
 
-    async def _set_pause(self, request: RoutedRequest, pause_ms: int) -> s.TubeView:
-        name = request.parts["tube"]
+    async def _set_pause(self, request: RoutedRequest, name: str, pause_ms: int) -> s.TubeView:
         reply = await self._perform(request, operations.Pause(name, pause_ms))
         if pause_ms and not isinstance(reply, r.Paused):
             raise Rejected("no-such-tube")
@@ -188,20 +181,18 @@ class TubeApi(QueueApi):
     @route(
         "POST",
         "/v1/tubes/{tube}/kick",
-        body=Kick,
         body_is_optional=True,
         problems=("no-such-tube", *OPERATION_PROBLEMS),
     )
-    async def _kick(self, request: RoutedRequest) -> Kicked:
+    async def _kick(self, request: RoutedRequest, tube: str, body: Kick) -> Kicked:
         """Kick the jobs in `state`: by default the buried jobs, or else the delayed jobs."""
-        name, state = request.parts["tube"], request.body.state
-        limit = min(request.body.count, MAX_JOBS_PER_OPERATION)
+        state, limit = body.state, min(body.count, MAX_JOBS_PER_OPERATION)
 
         def find(machine: StateMachine, now_ms: int, node: int, session: int) -> object:
-            if not request.permissions.allows(Right.MANAGE, name):
-                raise refuse(request.permissions, (Right.MANAGE, name))
-            tube = find_tube(machine, name)
-            return [id for _, id in islice(get_queue(tube, state), limit)] if state else []
+            if not request.permissions.allows(Right.MANAGE, tube):
+                raise refuse(request.permissions, (Right.MANAGE, tube))
+            found = find_tube(machine, tube)
+            return [id for _, id in islice(get_queue(found, state), limit)] if state else []
 
         if state:
             await self._require(c.Perform.since)
@@ -210,29 +201,22 @@ class TubeApi(QueueApi):
             if state:
                 missed = await exchange.perform(operations.KickJobs(ids))
                 return Kicked(len(ids) - len(missed.jobs))
-            reply = await exchange.perform(operations.Kick(name, request.body.count))
+            reply = await exchange.perform(operations.Kick(tube, body.count))
         return Kicked(reply.count or 0)
 
     @route(
         "GET",
         "/v1/tubes/{tube}/next",
         RequiredPermission.READ,
-        query=_PeekQuery,
         problems=("no-such-tube", "no-such-job"),
     )
-    async def _peek(self, request: RoutedRequest) -> s.JobView:
+    async def _peek(self, request: RoutedRequest, tube: str, options: _PeekQuery) -> s.JobView:
         """Show the next job in a given state, without reserving it."""
-        name, state = request.parts["tube"], request.query.state
 
         def find(machine: StateMachine, now_ms: int) -> Job:
-            tube = find_tube(machine, name)
-            if state == "ready":
-                job = find_next(machine, tube, now_ms)
-            else:
-                first = get_queue(tube, state).min()
-                job = machine.jobs[first[1]] if first is not None else None
+            job = find_first(machine, find_tube(machine, tube), options.state, now_ms)
             if job is None:
-                raise Rejected("no-such-job", f"The tube {name!r} has no {state} job.")
+                raise Rejected("no-such-job", f"The tube {tube!r} has no {options.state} job.")
             return job
 
         return await self._peek_job(request, find)

@@ -85,10 +85,9 @@ def _user_view(user: w.UserInfo) -> s.UserView:
 
 
 class UsersApi(QueueApi):
-    @route("GET", "/v1/users", RequiredPermission.OPERATE, query=_Page)
-    async def _list_users(self, request: RoutedRequest) -> UserList:
+    @route("GET", "/v1/users", RequiredPermission.OPERATE)
+    async def _list_users(self, request: RoutedRequest, page: _Page) -> UserList:
         """List users and their permissions."""
-        page: _Page = request.query
 
         def query(machine: StateMachine, now_ms: int) -> UserList:
             found = users(machine, now_ms, "", page.after, page.limit)
@@ -96,10 +95,9 @@ class UsersApi(QueueApi):
 
         return await self._read(request, query, lambda machine: len(machine.access.users))
 
-    @route("GET", "/v1/audit", RequiredPermission.OPERATE, query=_Before)
-    async def _list_records(self, request: RoutedRequest) -> RecordList:
+    @route("GET", "/v1/audit", RequiredPermission.OPERATE)
+    async def _list_records(self, request: RoutedRequest, page: _Before) -> RecordList:
         """List the audit log, newest first."""
-        page: _Before = request.query
 
         def query(machine: StateMachine, now_ms: int) -> RecordList:
             found = audit(machine, now_ms, page.before, page.limit)

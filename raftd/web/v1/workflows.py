@@ -104,9 +104,9 @@ class Finish(Completion, kw_only=True):
     put: Annotated[list[Successor], Meta(min_length=1, max_length=MAX_JOBS_PER_PUT)]
 
 
-def _find_parent(machine: StateMachine, request: RoutedRequest) -> Parent:
-    """Return the record of the parent job in the path. Raises Rejected."""
-    job = machine.jobs.get(request.parts["id"])
+def _find_parent(machine: StateMachine, request: RoutedRequest, id: int) -> Parent:
+    """Return the record of a parent job that the caller can read. Raises Rejected."""
+    job = machine.jobs.get(id)
     if job is None or not request.permissions.can_read(job.tube.name):
         raise Rejected("no-such-job")
     parent = machine.workflows.parents.get(job.id)
@@ -116,19 +116,14 @@ def _find_parent(machine: StateMachine, request: RoutedRequest) -> Parent:
 
 
 class WorkflowApi(QueueApi):
-    @route(
-        "GET",
-        "/v1/tubes/{tube}/groups",
-        RequiredPermission.READ,
-        query=_GroupsQuery,
-        problems=("no-such-tube",),
-    )
-    async def _list_groups(self, request: RoutedRequest) -> GroupList:
+    @route("GET", "/v1/tubes/{tube}/groups", RequiredPermission.READ, problems=("no-such-tube",))
+    async def _list_groups(
+        self, request: RoutedRequest, tube: str, options: _GroupsQuery
+    ) -> GroupList:
         """List the largest groups of a tube, and what blocks each."""
 
         def query(machine: StateMachine, now_ms: int) -> GroupList:
-            tube = find_tube(machine, request.parts["tube"])
-            found = find_groups(machine, tube.name, request.query.limit)
+            found = find_groups(machine, find_tube(machine, tube).name, options.limit)
             views = [
                 GroupView(
                     *(group.name, group.jobs, group.ready, group.blocked, group.reserved),
@@ -143,46 +138,42 @@ class WorkflowApi(QueueApi):
         )
 
     @route("POST", "/v1/jobs/{id}/close", problems=(*_PARENT_PROBLEMS, *OPERATION_PROBLEMS))
-    async def _close(self, request: RoutedRequest) -> None:
+    async def _close(self, request: RoutedRequest, id: int) -> None:
         """Close a parent job, so that it becomes ready when its children have ended."""
-        operation = operations.CloseParents([request.parts["id"]])
+        operation = operations.CloseParents([id])
         await self._change_job(request, operation, "not-a-parent", Right.PUT)
 
-    @route("GET", "/v1/jobs/{id}/children", query=_ChildPage, problems=_PARENT_PROBLEMS)
-    async def _list_children(self, request: RoutedRequest) -> ChildList:
+    @route("GET", "/v1/jobs/{id}/children", problems=_PARENT_PROBLEMS)
+    async def _list_children(self, request: RoutedRequest, id: int, page: _ChildPage) -> ChildList:
         """List the children of a parent job that have not ended, without their bodies."""
-        page: _ChildPage = request.query
 
         def query(machine: StateMachine, now_ms: int) -> ChildList:
-            children = _find_parent(machine, request).children
+            children = _find_parent(machine, request, id).children
             readable = request.permissions.readable
             views: list[s.JobView] = []
             after, size_bytes = page.after, 0
-            for id in children[after : after + MAX_SEARCHED_JOBS]:
+            for child in children[after : after + MAX_SEARCHED_JOBS]:
                 after += 1
-                job = machine.jobs[id] if id in machine.workflows.parent_ids else None
+                job = machine.jobs[child] if child in machine.workflows.parent_ids else None
                 if job and page.state in ("", job.state.name.lower()) and job.tube.name in readable:
                     views.append(s.job_view(machine, job, now_ms, readable))
-                    size_bytes += machine.tracking.find_details(id).size_bytes
+                    size_bytes += machine.tracking.find_details(child).size_bytes
                     if len(views) == page.limit or size_bytes >= MAX_SEARCHED_BYTES:
                         break
             return ChildList(views, after, after < len(children))
 
         return await self._read(request, query, lambda machine: MAX_SEARCHED_JOBS)
 
-    @route(
-        "GET",
-        "/v1/jobs/{id}/children/results",
-        query=_ChildPosition,
-        problems=(*_PARENT_PROBLEMS, "results-gone"),
-    )
-    async def _list_child_results(self, request: RoutedRequest) -> ChildResultList:
+    @route("GET", "/v1/jobs/{id}/children/results", problems=(*_PARENT_PROBLEMS, "results-gone"))
+    async def _list_child_results(
+        self, request: RoutedRequest, id: int, options: _ChildPosition
+    ) -> ChildResultList:
         """List the retained results of the children of a parent job."""
 
         def query(machine: StateMachine, now_ms: int) -> ChildResultList:
-            _find_parent(machine, request)
-            id, readable = request.parts["id"], request.permissions.readable
-            step = find_child_results(machine, id, request.query.after, now_ms, readable)
+            _find_parent(machine, request, id)
+            readable = request.permissions.readable
+            step = find_child_results(machine, id, options.after, now_ms, readable)
             if step.error:
                 raise Rejected("results-gone", f"{step.error[0].upper()}{step.error[1:]}.")
             results = [
@@ -200,22 +191,21 @@ class WorkflowApi(QueueApi):
         return await self._read(request, query, lambda machine: MAX_CHILDREN_SCANNED)
 
     # This is not an option of DELETE, because a proxy that drops its body would lose the jobs.
-    @route("POST", "/v1/jobs/{id}/finish", status=201, body=Finish, problems=_FINISH_PROBLEMS)
-    async def _finish(self, request: RoutedRequest) -> s.Stored:
+    @route("POST", "/v1/jobs/{id}/finish", status=201, problems=_FINISH_PROBLEMS)
+    async def _finish(self, request: RoutedRequest, id: int, body: Finish) -> s.Stored:
         """Delete a reserved job and put its successors, or do neither."""
-        finish: Finish = request.body
         node = self._node
-        puts = [to_put(node.machine, successor.tube, [successor]) for successor in finish.put]
+        puts = [to_put(node.machine, successor.tube, [successor]) for successor in body.put]
         check_sizes([put.jobs[0] for put in puts], node.max_job_size)
-        result = encode_result(finish, node.max_result_size)
-        operation = operations.DeleteAndPut((request.parts["id"], finish.token), puts, result)
+        result = encode_result(body, node.max_result_size)
+        operation = operations.DeleteAndPut((id, body.token), puts, result)
         if problem := find_problem(operation):
             raise BadRequest(problem, "bad-job")
         match reply := await self._perform(request, operation):
             case r.InsertedMany():
                 return s.Stored(list(range(reply.first, reply.first + reply.count)))
             case r.UnchangedJobs():
-                raise self._explain(request, "stale-token", Right.WORK)
+                raise self._explain(request, id, "stale-token", Right.WORK)
             case r.NotFound():
                 raise Rejected("no-waiting-parent")
             case r.JobTooBig():
