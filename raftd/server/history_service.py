@@ -24,9 +24,8 @@ from raftd.errors import UNDECODABLE
 from raftd.node.monitoring.history import MAX_DETAILED_TUBES, SavedPart
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
-from raftd.server.runtime.deferreds import wait_for
+from raftd.server.runtime.deferreds import run_in_slices, wait_for
 from raftd.server.runtime.periodic import repeat
-from raftd.server.runtime.slices import run_in_slices
 from raftd.storage.disk_worker import Worker
 from raftd.system import files
 

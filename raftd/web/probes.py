@@ -12,7 +12,7 @@ from raftd.node.node import Node
 from raftd.server.auth.read_permissions import Permissions
 from raftd.server.auth.refusals import READ_ALL, explain
 from raftd.server.context import ServerContext
-from raftd.server.runtime.slices import run_in_slices
+from raftd.server.runtime.deferreds import run_in_slices
 from raftd.web.http.site import HttpRequest, respond
 from raftd.web.metrics import CONTENT_TYPE, Metrics
 

@@ -20,7 +20,7 @@ from raftd.daemon.service import STOP_TIMEOUT_S, RaftdService
 from raftd.errors import ConfigError
 from raftd.limits import LIMITS, Limits
 from raftd.server.peer.dialler import describe_majority
-from raftd.server.runtime.slices import run_in_slices
+from raftd.server.runtime.deferreds import run_in_slices
 from raftd.testing.local_cluster import free_ports
 from raftd.web.auth.csrf import has_unknown_host
 from raftd.web.metrics import Metrics

@@ -9,7 +9,7 @@ from raftd.common.passwords import hash_token
 from raftd.schema import operations as o
 from raftd.schema import users as g
 from raftd.schema.users import Grant, Login, Right
-from raftd.server.attention.clients import ONGOING_S, check_clients
+from raftd.server.attention.rules import ONGOING_S, check_clients
 from raftd.server.auth.read_permissions import Permissions
 from raftd.server.auth.refusals import find_remedy
 from raftd.server.context import ServerContext

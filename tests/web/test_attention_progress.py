@@ -19,7 +19,7 @@ from raftd.schema import operations as o
 from raftd.schema.levels import FEATURE_LEVEL, downgrade, required_level
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.server.attention.concerns import Attention
-from raftd.server.runtime.slices import run_at_once
+from raftd.server.runtime.deferreds import run_at_once
 from raftd.wire.policy_document import parse_document, to_policy
 from tests.node.monitoring.harness import Queue
 

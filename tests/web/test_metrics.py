@@ -10,7 +10,7 @@ from raftd.node.monitoring.job_counts import IDLE_TUBE_MS, MAX_METRIC_TUBES, Out
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.server.context import ServerContext
-from raftd.server.runtime.slices import run_at_once
+from raftd.server.runtime.deferreds import run_at_once
 from raftd.web.metrics import Metrics
 from tests.node.harness import Client, started
 from tests.node.monitoring.harness import Queue

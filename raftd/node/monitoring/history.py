@@ -161,7 +161,7 @@ class NodeHistory:
 
     # -- sampling -----------------------------------------------------------------------------
 
-    def sample(self) -> Iterator[None]:
+    def sample(self) -> Generator[None, None, None]:
         """Take a sample incrementally.
 
         Start this every `SAMPLE_INTERVAL_S`, after the previous sample is complete. The results are

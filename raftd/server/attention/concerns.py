@@ -25,11 +25,16 @@ from raftd.jobs.model.tube import Tube
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
 from raftd.schema.tube_purposes import is_internal
-from raftd.server.attention.clients import check_clients
-from raftd.server.attention.rules import TubeExamination, check_node, check_overload, check_schedule
+from raftd.server.attention.rules import (
+    TubeExamination,
+    check_clients,
+    check_node,
+    check_overload,
+    check_schedule,
+)
 from raftd.server.attention.symptoms import Harm, Symptom
 from raftd.server.auth.read_permissions import Permissions, PermissionsGetter
-from raftd.server.runtime.slices import run_in_slices
+from raftd.server.runtime.deferreds import run_in_slices
 from raftd.wire.client import AttentionFound, ConcernInfo
 from raftd.wire.peer import PeerStatusReply
 
@@ -117,7 +122,9 @@ class Attention:
             self._ranks = None
         run_in_slices(self._clock, self._scan(on_first_result))
 
-    def _scan(self, on_first_result: Callable[[], None] | None = None) -> Iterator[None]:
+    def _scan(
+        self, on_first_result: Callable[[], None] | None = None
+    ) -> Generator[None, None, None]:
         self._is_scanning = True
         ranks, spent_s = [], 0.0
         try:
@@ -209,7 +216,7 @@ class Attention:
         async with self._reporting:  # at most one report in each reactor iteration
             await deferLater(clock, 0)
             names = await run_in_slices(clock, self.select_tubes(get_permissions().readable))
-            view = self.describe(get_permissions(), names, statuses)
+            view = self.describe(get_permissions(), names or [], statuses)
         concerns = convert(view.concerns, list[ConcernInfo], from_attributes=True)
         return AttentionFound(concerns, view.more, has_leader=bool(node.raft.leader))
 

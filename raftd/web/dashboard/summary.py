@@ -25,7 +25,7 @@ from raftd.server.attention.concerns import FIRST_REPLY_S, Attention, AttentionV
 from raftd.server.attention.symptoms import Symptom
 from raftd.server.auth.read_permissions import Permissions
 from raftd.server.event_reporter import EventReporter
-from raftd.server.runtime.slices import run_in_slices
+from raftd.server.runtime.deferreds import run_in_slices
 from raftd.web.dashboard.workers import WorkerView, list_workers
 from raftd.web.http.routing import read_query, route
 from raftd.web.http.site import HttpRequest
@@ -267,7 +267,7 @@ class Summary:
         else:
             run_in_slices(self._clock, self._send(viewer))
 
-    def _send(self, viewer: Viewer) -> Iterator[None]:
+    def _send(self, viewer: Viewer) -> Generator[None, None, None]:
         """Send a summary in slices, and delay the next one according to the CPU time spent."""
         spent_s, began_s = 0.0, time.thread_time()
         try:

@@ -11,7 +11,7 @@ from raftd.node.monitoring.job_counts import Outcome
 from raftd.node.monitoring.series import FIELDS, Span
 from raftd.schema.users import Right
 from raftd.server.native.reads import describe_errors
-from raftd.server.runtime.slices import run_in_slices
+from raftd.server.runtime.deferreds import run_in_slices
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, refuse, route
 from raftd.web.v1 import types as s
@@ -131,7 +131,7 @@ class HistoryApi(QueueApi):
             series = history.series[get_args(Span).index(span)]
             return SeriesView(series.step_s, **{name: series.points(name) for name in FIELDS})
         slices = history.sum_series(permissions.readable.__contains__, span)
-        sums: TubeSeries = await run_in_slices(self._clock, slices)
+        sums = await run_in_slices(self._clock, slices)
         fields: dict[str, list[float | None]] = dict.fromkeys(FIELDS, [None] * len(sums.ready))
         fields |= {"put": sums.added, "gone": sums.removed, "ready": sums.ready}
         fields |= {"completed": sums.completed, "failed": sums.failed}

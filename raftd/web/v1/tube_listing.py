@@ -26,7 +26,7 @@ from raftd.limits import MIN_ENDLESS_PAUSE_MS
 from raftd.node.monitoring.history import NodeHistory
 from raftd.schema.figures import Figures
 from raftd.schema.tube_purposes import Purpose, find_purpose
-from raftd.server.runtime.slices import run_at_once
+from raftd.server.runtime.deferreds import run_at_once
 from raftd.web.http.routing import BadRequest
 from raftd.web.v1 import types as s
 
