@@ -85,7 +85,7 @@ def parse_yaml(text: str) -> object:
         ) from None
 
 
-def _compose(text: str) -> Any:
+def _compose(text: str) -> yaml.Node | None:
     """Return the root node of a YAML document, or None if it is empty."""
     try:
         return yaml.compose(text, _Loader)
@@ -93,7 +93,7 @@ def _compose(text: str) -> Any:
         raise ValueError(f"an escape sequence is out of range: {_ESCAPE_ADVICE}") from None
 
 
-def _construct(node: Any, cache: dict[Any, object]) -> object:
+def _construct(node: yaml.Node, cache: dict[yaml.Node, object]) -> object:
     """Return the value of a YAML node. `cache` lets aliases reuse already constructed values."""
     if node not in cache:
         line = node.start_mark.line + 1
@@ -111,14 +111,16 @@ def _construct(node: Any, cache: dict[Any, object]) -> object:
     return cache[node]
 
 
-def _check_characters(node: Any) -> None:
+def _check_characters(node: yaml.ScalarNode) -> None:
     """Raise ValueError if a scalar node contains an invalid character."""
     if match := _INVALID_CHARACTER.search(node.value):
         line = node.start_mark.line + 1
         raise ValueError(f"invalid character {match[0]!r}, near line {line}: {_ESCAPE_ADVICE}")
 
 
-def _construct_mapping(node: Any, cache: dict[Any, object], line: int) -> dict[str, object]:
+def _construct_mapping(
+    node: yaml.MappingNode, cache: dict[yaml.Node, object], line: int
+) -> dict[str, object]:
     """Return the value of a mapping node. Keys are always strings."""
     mapping: dict[str, object] = {}
     merged: dict[str, object] | None = None

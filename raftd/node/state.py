@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from typing import Literal
 
 from raftd.common.note import Note
 from raftd.errors import CorruptionError
@@ -21,7 +22,7 @@ from raftd.node.monitoring.history import NodeHistory
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
-from raftd.raft.ready import HardState
+from raftd.raft.ready import HardState, Role
 from raftd.storage.store import Opened, Store
 
 
@@ -184,13 +185,19 @@ class NodeState(ABC):
         """
         return self.machine.access.is_enabled or self.store.identity.has_users
 
+    @property
+    def role(self) -> Literal["leader", "follower", "candidate"]:
+        """The role that operators see. A node in a pre-vote counts as a candidate."""
+        if self.raft.role is Role.LEADER:
+            return "leader"
+        return "follower" if self.raft.role is Role.FOLLOWER else "candidate"
+
     def status(self) -> Mapping[str, str | int]:
         """Return the raftd-specific fields of `stats`, based on this node's local state."""
         raft = self.raft
-        role = raft.role.value if raft.role.value in ("leader", "follower") else "candidate"
         return {
             "node": self.config.node,
-            "role": role,
+            "role": self.role,
             "term": raft.term,
             "leader": raft.leader,
             "commit-index": raft.log.commit_index,

@@ -178,7 +178,7 @@ def _describe_node(node: Node, context: ServerContext) -> dict[str, Any]:
     """Return the fields that `Status` and `PeerStatusReply` share."""
     raft, snapshot = node.raft, node.raft.snapshot
     return {
-        "role": str(node.status()["role"]),
+        "role": node.role,
         "term": raft.term,
         "leader": raft.leader,
         "last_index": raft.log.last_index,

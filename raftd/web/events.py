@@ -8,7 +8,7 @@ longer has the events.
 from __future__ import annotations
 
 import re
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 from twisted.internet import task
@@ -152,9 +152,8 @@ class Events:
         call.on_login_ended = listener.end
         self._listeners[listener] = None
         recent.on_next_event = self._events_added
-        status: Any = self._node.status()
-        role = RoleEvent(status["node"], status["role"], status["term"], status["leader"], "")
-        listener.send("role", role)
+        node, raft = self._node, self._node.raft
+        listener.send("role", RoleEvent(node.config.node, node.role, raft.term, raft.leader, ""))
         if after is None:  # the connection can be lost before the first job event
             listener.stream.write(b"id: %d.%d\n\n" % recent.last_event_id)
         elif recent.may_have_gap_after(after):

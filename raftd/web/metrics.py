@@ -70,7 +70,7 @@ class NodeCollector(Collector):
         node, raft = self._node, self._node.raft
         info = {(raftd.__version__, node.config.cluster): 1}
         yield _gauge("raftd_info", "Node version and cluster name.", info, "version", "cluster")
-        roles = {role: role == node.status()["role"] for role in _ROLES}
+        roles = {role: role == node.role for role in _ROLES}
         yield _gauge("raftd_role", "1 for the node's current role.", roles, "role")
         yield _gauge("raftd_term", "Current term.", raft.term)
         text = "Id of the leader as known to this node, 0 if unknown."

@@ -12,7 +12,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
@@ -52,6 +52,8 @@ TOPIC_TIMEOUT_S = 0.85
 _TOO_LARGE = "the message exceeds max_job_size"
 
 _T = TypeVar("_T")
+_Role = Literal["Leader", "Follower", "Candidate", "Pre-candidate"]
+_ROLES: dict[str, _Role] = {"leader": "Leader", "follower": "Follower", "candidate": "Candidate"}
 
 
 class NewTopic(msgspec.Struct):
@@ -95,7 +97,7 @@ class Message(_Reply):
 class NodeStatus(msgspec.Struct):
     """The status of the node. `leader`: 0 if unknown."""
 
-    role: Literal["Leader", "Follower", "Candidate", "Pre-candidate"]
+    role: _Role
     term: int
     leader: int
     node: int
@@ -149,9 +151,8 @@ class Topics:
         """Show this node's role."""
         if not Permissions(self.node, call.login).can_read_all:
             raise Rejected("not-authorized")
-        status: Any = self.node.status()
-        role = status["role"].capitalize()
-        return NodeStatus(role, status["term"], status["leader"], status["node"])
+        node, raft = self.node, self.node.raft
+        return NodeStatus(_ROLES[node.role], raft.term, raft.leader, node.config.node)
 
     @route("PUT", "/topic", body=NewTopic, problems=("cross-site",))
     async def _create_topic(self, call: HttpRequest) -> Success:

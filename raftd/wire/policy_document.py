@@ -168,12 +168,12 @@ _TYPES = {
 _Document = TypeVar("_Document", bound=Struct)
 
 
-def parse_document(value: Any) -> PolicyDocument:
+def parse_document(value: object) -> PolicyDocument:
     """Parse a policy from decoded JSON or YAML. Raises ValueError if a field is invalid."""
     return convert(value, PolicyDocument)
 
 
-def convert(value: Any, kind: type[_Document]) -> _Document:
+def convert(value: object, kind: type[_Document]) -> _Document:
     """Call `msgspec.convert`. Raises ValueError with a user-friendly message.
 
     An instance of `kind` is validated too, because its constructor accepts any value.

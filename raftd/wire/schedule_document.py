@@ -144,7 +144,7 @@ class ScheduleState(Struct, Generic[_Time], frozen=True):
         )
 
 
-def parse_document(value: Any) -> ScheduleDocument:
+def parse_document(value: object) -> ScheduleDocument:
     """Parse a schedule from decoded JSON or YAML. Raises ValueError if a field is invalid."""
     return convert(value, ScheduleDocument)
 

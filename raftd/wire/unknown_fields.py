@@ -7,12 +7,10 @@ client can safely ignore fields that it does not know.
 
 from __future__ import annotations
 
-from typing import Any
-
 from msgspec import inspect
 
 
-def drop_unknown_fields(value: Any, kind: inspect.Type) -> Any:
+def drop_unknown_fields(value: object, kind: inspect.Type) -> object:
     """Return `value` without the fields that the type `kind` does not have.
 
     `value` is the result of untyped decoding: nested lists and dictionaries. New struct fields are

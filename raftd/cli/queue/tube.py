@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -13,12 +13,12 @@ from raftd.cli.support.argument_types import version_option
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_duration, format_pause, tube_fields
 from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, progress_bar
-from raftd.client.errors import Conflict
+from raftd.client.errors import Conflict, NotAuthorized
 from raftd.common.number_options import SECONDS, Number
 from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_GROUPS_LISTED
 from raftd.schema.figures import Figures
-from raftd.schema.policy import forms_cycle
+from raftd.schema.policy import Policy, forms_cycle
 from raftd.schema.tube_purposes import is_internal
 from raftd.wire.client import FiguresFound, FiguresRequest
 from raftd.wire.policy_document import PolicyDocument, parse_document, to_document, to_policy
@@ -27,6 +27,9 @@ from raftd.wire.validation import MAX_TUBES_PER_REQUEST
 
 if TYPE_CHECKING:
     from raftd.client import GroupStats, Stats, TubePolicy
+
+#: Policies by tube. None removes a policy.
+_Documents = dict[str, PolicyDocument | None]
 
 
 @click.group()
@@ -76,11 +79,11 @@ def set_policy(
             click.echo(f"  # removed: {name}: {to_yaml(value)}")
 
 
-def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, Any]:
+def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, object]:
     """Parse arguments of the form FIELD=VALUE. With `update`, a value can be empty."""
     from raftd.common.yamlfile import convert_scalars, parse_yaml
 
-    policy: dict[str, Any] = {}
+    policy: dict[str, object] = {}
     removal = "write {}= without a value" if update else "omit the field"
     for field in fields:
         name, equals, value = field.partition("=")
@@ -154,7 +157,7 @@ def apply_policies(file: str, prune: bool, dry_run: bool, cluster: ClusterClient
     if prune:
         documents |= dict.fromkeys(current.keys() - documents.keys())
     _check_cycles(documents, {name: policy.policy for name, policy in current.items()})
-    changes: dict[str, Any] = {}
+    changes: _Documents = {}
     differences = []
     for name, document in sorted(documents.items()):
         before = current[name].policy if name in current else None
@@ -332,8 +335,6 @@ def pause(tube: str, seconds: float | None, cluster: ClusterClient) -> None:
 @cluster_options()
 def resume(tube: str, cluster: ClusterClient) -> None:
     """End the pause of TUBE. Succeed also if it is not paused or does not exist."""
-    from raftd.client.errors import NotAuthorized
-
     with suppress(NotAuthorized):  # the user may lack the right to read
         if cluster.client.stats(tube) is None:  # its name may be misspelled
             click.echo(f"tube {tube!r} does not exist, so it is not paused", err=True)
@@ -347,7 +348,7 @@ def _find_policy(cluster: ClusterClient, tube: str) -> TubePolicy:
     return policy
 
 
-def _read_policies(file: str) -> dict[str, Any]:
+def _read_policies(file: str) -> _Documents:
     """Return the policies in `file`, keyed by tube name. Raises ConfigError or CommandRefused."""
     from raftd.common.yamlfile import convert_scalars, read_yaml
 
@@ -356,7 +357,7 @@ def _read_policies(file: str) -> dict[str, Any]:
         raise CommandRefused(
             f"{file} contains no policies: expected a mapping of tube names to policies"
         )
-    documents: dict[str, Any] = {}
+    documents: _Documents = {}
     for name, fields in tubes.items():
         policy = convert_scalars(fields, PolicyDocument | None)
         if policy is not None and not is_tube_name(name):
@@ -370,10 +371,10 @@ def _read_policies(file: str) -> dict[str, Any]:
     return documents
 
 
-def _check_cycles(documents: dict[str, Any], current: dict[str, Any]) -> None:
+def _check_cycles(documents: _Documents, current: Mapping[str, PolicyDocument]) -> None:
     """Raise CommandRefused if the dead letter tubes would form a cycle."""
 
-    def policy_after(name: str) -> Any:
+    def policy_after(name: str) -> Policy | None:
         document = documents[name] if name in documents else current.get(name)
         return to_policy(document) if document is not None else None
 
@@ -385,7 +386,7 @@ def _check_cycles(documents: dict[str, Any], current: dict[str, Any]) -> None:
             )
 
 
-def _format_policy(document: Any) -> list[str]:
+def _format_policy(document: PolicyDocument | None) -> list[str]:
     """Return a policy in YAML, with a line for each field."""
     from raftd.common.yamlfile import to_yaml
 
@@ -405,7 +406,9 @@ def _print_policies(policies: Iterable[TubePolicy]) -> None:
             click.echo(f"  {line}")
 
 
-def _format_difference(name: str, before: Any, after: Any) -> str:
+def _format_difference(
+    name: str, before: PolicyDocument | None, after: PolicyDocument | None
+) -> str:
     """Return the changed fields of a policy, marked with - and +."""
     old, new = _format_policy(before), _format_policy(after)
     removed = [f"  -{line}\n" for line in old if line not in new]

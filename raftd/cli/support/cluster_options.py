@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from functools import cached_property, wraps
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 from urllib.parse import urlencode
 
 import click
@@ -191,7 +191,7 @@ def cluster_options(timeout_s: float | None = _TIMEOUT_S, *aliases: str) -> Deco
     def decorator(command: Callback) -> Callback:
         @wraps(command)
         def with_cluster(
-            url: str | None, config: str | None, timeout: float = _TIMEOUT_S, **arguments: Any
+            url: str | None, config: str | None, timeout: float = _TIMEOUT_S, **arguments: object
         ) -> None:
             with ClusterClient(url, config, timeout) as cluster:
                 try:

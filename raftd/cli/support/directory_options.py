@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -32,7 +32,7 @@ def data_directory(command: Callback) -> Callback:
 
     @wraps(command)
     def with_directory(
-        *, config: str | None, node: str | None, data: str | None, **arguments: Any
+        *, config: str | None, node: str | None, data: str | None, **arguments: object
     ) -> None:
         command(directory=find_directory(config, node, data), **arguments)
 

@@ -54,7 +54,7 @@ _WAIT_REASONS = {
 }
 
 
-def job_fields(job: JobInfo) -> dict[str, Any]:
+def job_fields(job: JobInfo) -> dict[str, object]:
     """Return a job as JSON fields."""
     attempts = [with_aliases(asdict(attempt), _ALIASES) for attempt in job.failed_attempts]
     return to_json_fields(asdict(job) | {"failed_attempts": attempts})
@@ -157,7 +157,7 @@ def print_body(body: bytes) -> None:
         sys.stdout.flush()
 
 
-def format_numbers(fields: dict[str, Any]) -> dict[str, Any]:
+def format_numbers(fields: Mapping[str, object]) -> dict[str, object]:
     """Return the fields with thousands separators in counts, and with rounded times."""
     formats = {int: ",", float: "g"}
     return {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 import click
 import msgspec
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 #: Output width for pipes and files, large enough to prevent line wrapping.
 _PIPE_WIDTH = 10_000
+_T = TypeVar("_T")
 
 #: Option for commands that print a single object.
 json_object = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -76,7 +77,7 @@ def stream_rows(rows: Iterable[object], form: JsonFormat) -> None:
         click.echo(b"]")
 
 
-def with_aliases(fields: Mapping[str, Any], aliases: Mapping[str, str]) -> dict[str, Any]:
+def with_aliases(fields: Mapping[str, _T], aliases: Mapping[str, str]) -> dict[str, _T]:
     """Return a copy of `fields` in which each field in `aliases` also appears under its alias."""
     return {**fields, **{alias: fields[name] for name, alias in aliases.items() if name in fields}}
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Iterator
 from itertools import starmap
-from typing import Any
 
 from raftd.jobs.auth.grants import Patterns, Tubes
 from raftd.jobs.auth.permissions import Need, Requirement
@@ -26,6 +25,9 @@ from raftd.wire.peer import RefusedPuts
 
 OPERATE: Need = (Right.OPERATE, ALL_TUBES)
 READ_ALL: Need = (Right.READ, ALL_TUBES)
+
+#: A command or an operation, or None if the listener no longer has it.
+_Request = c.Command | o.Operation | None
 
 _MAX_TUBES = 5
 #: The right that an operation needs on the tubes of its jobs, if it is not `work`.
@@ -83,7 +85,7 @@ def find_remedy(user: User, right: Right, tubes: list[str]) -> str:
     return " && ".join(shlex.join(["raftd", *command]) for command in commands)
 
 
-def record_refused_puts(permissions: Permissions, command: Any) -> None:
+def record_refused_puts(permissions: Permissions, command: _Request) -> None:
     """Count the jobs that a refused command or operation would have put, if any."""
     command = command.what if isinstance(command, c.Perform) else command
     if jobs := _count_new_jobs(command):
@@ -110,7 +112,7 @@ def find_refused_puts(node: Node) -> Iterator[RefusedPuts]:
             yield RefusedPuts(name, tubes, found.jobs, *ages_s)
 
 
-def _count_new_jobs(command: Any) -> int:
+def _count_new_jobs(command: _Request) -> int:
     if isinstance(command, o.Put | c.PutMany):
         return len(command.jobs)
     if isinstance(command, o.DeleteAndPut):
@@ -118,30 +120,33 @@ def _count_new_jobs(command: Any) -> int:
     return int(isinstance(command, c.Put | c.PutUnique))
 
 
-def explain_commands(permissions: Permissions, commands: Iterable[Any]) -> str:
+def explain_commands(permissions: Permissions, commands: Iterable[_Request]) -> str:
     """Return the reason why one of these commands or operations was refused."""
     needs: list[Need] = []
     for command in commands:
         if isinstance(command, c.Perform | c.Replay | c.ChangeSchedule):
             command = command.what
         needs += _find_needs(permissions, command)
-        if _has_taken_name(permissions, command) and all(starmap(permissions.allows, needs)):
+        if (name := _find_taken_name(permissions, command)) and all(
+            starmap(permissions.allows, needs)
+        ):
             return (
-                f"the schedule name {command.name!r} is taken by a schedule that user "
+                f"the schedule name {name!r} is taken by a schedule that user "
                 f"{permissions.user} may not manage: all users share these names, so choose another"
             )
     return explain(permissions, *needs)
 
 
-def _has_taken_name(permissions: Permissions, command: Any) -> bool:
-    """Return whether a command would replace a schedule that the user may not manage."""
+def _find_taken_name(permissions: Permissions, command: _Request) -> str:
+    """Return the name of the schedule that a command would replace without the right, or ""."""
     if not isinstance(command, o.SetSchedule) or command.plan is None:
-        return False
+        return ""
     existing = permissions.node.machine.schedules.by_name.get(command.name)
-    return existing is not None and not permissions.allows(Right.MANAGE, existing.plan.tube)
+    is_taken = existing is not None and not permissions.allows(Right.MANAGE, existing.plan.tube)
+    return command.name if is_taken else ""
 
 
-def _find_needs(permissions: Permissions, command: Any) -> Iterator[Need]:
+def _find_needs(permissions: Permissions, command: _Request) -> Iterator[Need]:
     _, check = TRANSITIONS.get(type(command), (None, None))
     if isinstance(check, Requirement):
         for right, tube in check.find(command):
@@ -161,7 +166,7 @@ def _find_needs(permissions: Permissions, command: Any) -> Iterator[Need]:
             yield Right.MANAGE if is_removal else right, job.tube.name
 
 
-def _find_jobs(command: Any) -> Iterator[tuple[Right, int]]:
+def _find_jobs(command: _Request) -> Iterator[tuple[Right, int]]:
     """Yield the ids of the jobs that a command changes, with the right that this needs."""
     if isinstance(command, o.Put):
         yield Right.PUT, command.parent

@@ -141,7 +141,7 @@ class HelloProtocol(ClientConnection):
             raise AdminRefused(AdminOutcome.NOT_AUTHORIZED, LOGIN_FAILED)
         return login
 
-    async def _wait_for(self, start: Callable[..., object], *args: Any) -> Any:
+    async def _wait_for(self, start: Callable[..., object], *args: object) -> Any:
         """Like `wait_for`, but raise CancelledError if the connection closed during the wait."""
         result = await wait_for(start, *args)
         if self.is_closed:

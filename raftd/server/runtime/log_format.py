@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, cast
+from typing import IO, Any, cast
 
 from twisted.logger import (
     ILogObserver,
@@ -105,7 +105,7 @@ def _message_lines(event: LogEvent) -> list[str]:
     return _split_lines(event, redact_tokens(text)) if text else []
 
 
-def make_observer(stream: Any, is_json: bool) -> LogWriter:
+def make_observer(stream: IO[str] | LogFile, is_json: bool) -> LogWriter:
     """Return an observer that writes to a standard stream or a log file."""
     if not isinstance(stream, LogFile) and is_journal(stream):
         return LogWriter(stream, partial(_as_journal_lines, is_json))

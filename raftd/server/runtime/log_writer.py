@@ -16,9 +16,10 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Any, cast
+from typing import IO, cast
 
 from twisted.logger import ILogObserver, LogEvent, Logger, LogLevel
+from twisted.python.logfile import LogFile
 from zope.interface import implementer
 
 #: Seconds for which the caller waits for a message to be written, if no other is waiting.
@@ -33,7 +34,9 @@ MAX_BACKLOG = 10_000
 class LogWriter:
     """An observer that writes the text from `format_event` to `stream`."""
 
-    def __init__(self, stream: Any, format_event: Callable[[LogEvent], str | None]) -> None:
+    def __init__(
+        self, stream: IO[str] | LogFile, format_event: Callable[[LogEvent], str | None]
+    ) -> None:
         self._stream = stream
         self._format_event = format_event
         #: The unwritten messages, each with a lock that is released when it has been written.
@@ -79,7 +82,7 @@ class LogWriter:
             written.release()
 
     def _describe_loss(self, count: int) -> str:
-        events: list[Any] = []
+        events: list[LogEvent] = []
         Logger("raftd", observer=cast(ILogObserver, events.append)).warn(
             "dropped {count} log messages, because the log could not be written in time",
             count=count,

@@ -99,7 +99,7 @@ class Exchange:
         self._deadline: DelayedCall | None = clock.callLater(within_s, self._deadline_passed)
         self._waiting: Deferred[Any] | None = None
         #: The replies to all commands of the latest `submit`.
-        self._replies: list[Any] = []
+        self._replies: list[r.Reply] = []
         self.session = pool.take(call.login, self._lost) if pool else node.open_session(self._lost)
         self.session.login = call.login
         self.session.deliveries.is_open = False  # a handler that has sent its jobs calls `leave`
@@ -144,7 +144,7 @@ class Exchange:
         """Run an operation that the cluster supports. Return the reply. Raises Rejected."""
         return self.submit(*to_commands(self.session.number, operation, self._node.machine.level))
 
-    async def perform_all(self, operations: Iterable[o.ConnectionOperation]) -> list[Any]:
+    async def perform_all(self, operations: Iterable[o.ConnectionOperation]) -> list[r.Reply]:
         """Run operations without waiting for each other. Return all replies. Raises Rejected."""
         await self.submit(*(c.Perform(self.number, operation) for operation in operations))
         return self._replies

@@ -105,7 +105,7 @@ def _operation(route: Route, schemas: Schemas) -> _Object:
 
 
 def _parameters(route: Route, schemas: Schemas) -> Iterator[_Object]:
-    def describe(name: str, place: str, kind: Any, is_required: bool = False) -> _Object:
+    def describe(name: str, place: str, kind: object, is_required: bool = False) -> _Object:
         schema = schemas.add_request(kind)
         return {"name": name, "in": place, "required": is_required, "schema": schema}
 

@@ -41,15 +41,15 @@ class Schemas:
     """
 
     def __init__(self) -> None:
-        self._requests: list[tuple[Any, _Object]] = []
-        self._replies: list[tuple[Any, _Object]] = []
+        self._requests: list[tuple[object, _Object]] = []
+        self._replies: list[tuple[object, _Object]] = []
 
-    def add_request(self, kind: Any) -> _Object:
+    def add_request(self, kind: object) -> _Object:
         """Register a type and return a placeholder for its schema, which `generate` fills in."""
         self._requests.append((kind, {}))
         return self._requests[-1][1]
 
-    def add_reply(self, kind: Any) -> _Object:
+    def add_reply(self, kind: object) -> _Object:
         """Register the type of a reply, like `add_request`."""
         self._replies.append((kind, {}))
         return self._replies[-1][1]
@@ -71,7 +71,7 @@ class Schemas:
         return requests | replies
 
 
-def _generate(placeholders: list[tuple[Any, _Object]]) -> _Object:
+def _generate(placeholders: list[tuple[object, _Object]]) -> _Object:
     """Fill in the placeholders. Return the components that they refer to."""
     kinds = [kind for kind, _ in placeholders]
     generated, components = msgspec.json.schema_components(kinds, ref_template=_REF + "{name}")
@@ -101,7 +101,7 @@ def _add_alternatives(schema: _Object, fields: tuple[str | None, ...]) -> None:
     ]
 
 
-def _walk(schemas: Iterable[Any]) -> Iterator[_Object]:
+def _walk(schemas: Iterable[object]) -> Iterator[_Object]:
     """Yield the schemas and all schemas in them."""
     for schema in schemas:
         if isinstance(schema, dict):
@@ -111,7 +111,7 @@ def _walk(schemas: Iterable[Any]) -> Iterator[_Object]:
             yield from _walk([*schema.get("anyOf", ()), *schema.get("prefixItems", ())])
 
 
-def _find_structs(kinds: Iterable[Any]) -> set[type[Struct]]:
+def _find_structs(kinds: Iterable[object]) -> set[type[Struct]]:
     """Return the structs that values of these types can contain."""
     found: set[type[Struct]] = set()
     pending = list(kinds)

@@ -15,7 +15,7 @@ import msgspec
 from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
-from raftd.jobs.model.tube import Tube
+from raftd.jobs.model.tube import ReadableIndex, Tube
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.node import Node
@@ -80,8 +80,8 @@ def find_tube(machine: StateMachine, name: str) -> Tube:
     return tube
 
 
-def get_queue(tube: Tube, state: str) -> Any:
-    return {"ready": tube.ready, "delayed": tube.delayed, "buried": tube.buried}[state]
+def get_queue(tube: Tube, state: str) -> ReadableIndex:
+    return tube.ready if state == "ready" else tube.delayed if state == "delayed" else tube.buried
 
 
 class QueueApi:

@@ -85,11 +85,10 @@ def cluster_view(node: Node) -> Cluster:
         else:
             view = MemberView(member, state, address.host, address.peer, address.client or None)
         members.append(view)
-    role = str(node.status()["role"])
     return Cluster(
         cluster.cluster,
         node.config.node,
-        role,
+        node.role,
         node.raft.term,
         cluster.leader,
         cluster.is_settled,

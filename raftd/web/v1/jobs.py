@@ -433,8 +433,8 @@ class JobApi(QueueApi):
             replies = await exchange.perform_all(deletes)
         unchanged: set[int] = set()
         for delete, reply in zip(deletes, replies, strict=True):
-            is_applied = isinstance(reply, r.UnchangedJobs)
-            unchanged.update(reply.jobs if is_applied else (id for id, _ in delete.jobs))
+            ids = [id for id, _ in delete.jobs]
+            unchanged.update(reply.jobs if isinstance(reply, r.UnchangedJobs) else ids)
         return ChangedJobs(len(jobs) - len(unchanged), sorted(unchanged))
 
     @route("GET", "/v1/jobs/{id}/history", problems=("no-such-job",))

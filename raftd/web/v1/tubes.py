@@ -226,11 +226,10 @@ class TubeApi(QueueApi):
         """Show queue and node statistics."""
         node, machine, context = self._node, self._node.machine, self._context
         counts = machine.counts
-        status = node.status()
         return QueueStats(
             *(counts.urgent, counts.ready, counts.reserved, counts.delayed, counts.buried),
             *(machine.total_jobs, machine.job_timeouts, len(machine.tubes), node.max_job_size),
-            *(len(machine.keys.used), node.config.node, str(status["role"]), node.raft.term),
+            *(len(machine.keys.used), node.config.node, node.role, node.raft.term),
             *(node.raft.leader, node.raft.log.commit_index, machine.applied_index),
             *(context.uptime_s, context.version, context.draining),
             counts.blocked,
