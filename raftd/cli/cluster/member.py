@@ -11,7 +11,12 @@ from typing import Any
 import click
 
 from raftd.cli.cluster.safe_stop import find_own_node, wait_until_safe
-from raftd.cli.support.argument_types import ID, Callback, Decorator, parse_endpoint
+from raftd.cli.support.argument_types import (
+    ID,
+    Decorator,
+    combine_options,
+    parse_endpoint,
+)
 from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
 from raftd.cli.support.output import build_table, create_console, json_object, print_json
 from raftd.client.admin_connection import NoReply
@@ -114,28 +119,25 @@ def _request_members(cluster: ClusterClient) -> Members:
 
 def _address_options(is_required: bool) -> Decorator:
     """Return a decorator that adds the address options for a new node."""
-
-    def decorator(command: Callback) -> Callback:
-        host = click.option(
+    return combine_options(
+        click.option(
             "--host",
             required=is_required,
             help="Host name or IP address at which other nodes reach the new node.",
-        )
-        peer = click.option(
+        ),
+        click.option(
             "--peer",
             required=is_required,
             type=click.IntRange(1, 65_535),
             help="The new node's peer port.",
-        )
-        client = click.option(
+        ),
+        click.option(
             "--client",
             default=0,
             type=click.IntRange(0, 65_535),
             help="The new node's client port, or 0 if it has none.",
-        )
-        return host(peer(client(command)))
-
-    return decorator
+        ),
+    )
 
 
 @member.command("add", short_help="Add a node.")

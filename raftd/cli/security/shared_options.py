@@ -6,7 +6,7 @@ import os
 
 import click
 
-from raftd.cli.support.argument_types import Callback
+from raftd.cli.support.argument_types import combine_options
 from raftd.schema.users import ALL_TUBES, Right
 
 _RIGHTS = click.Choice([right.value for right in Right])
@@ -29,23 +29,17 @@ def _parse_tubes(ctx: click.Context, param: click.Parameter, value: tuple[str, .
     return list(value) or [ALL_TUBES]
 
 
-def grant_arguments(command: Callback) -> Callback:
-    """Add the arguments that identify grants. `right` and `tubes` are lists."""
-    user = click.argument("user")
-    right = click.argument("right", callback=_parse_rights, metavar="RIGHT[,RIGHT]...")
-    tubes = click.argument("tubes", nargs=-1, callback=_parse_tubes, metavar="TUBES...")
-    return user(right(tubes(command)))
-
-
+#: The arguments that identify grants. `right` and `tubes` are lists.
+grant_arguments = combine_options(
+    click.argument("user"),
+    click.argument("right", callback=_parse_rights, metavar="RIGHT[,RIGHT]..."),
+    click.argument("tubes", nargs=-1, callback=_parse_tubes, metavar="TUBES..."),
+)
 out_option = click.option(
     "--out",
     type=click.Path(dir_okay=False),
     help="New file to write the token to, readable only by you.  [default: print the token]",
 )
-
-
 force_option = click.option(
-    "--force",
-    is_flag=True,
-    help="Continue even if this leaves no operator who can log in.",
+    "--force", is_flag=True, help="Continue even if this leaves no operator who can log in."
 )

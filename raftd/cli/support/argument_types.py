@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable
+from functools import reduce
 from io import BytesIO
 from typing import BinaryIO, cast
 
@@ -22,7 +23,6 @@ from raftd.errors import CommandRefused
 Callback = Callable[..., None]
 Decorator = Callable[[Callback], Callback]
 
-
 ID = click.IntRange(1, (1 << 63) - 1)
 PRIORITY = click.IntRange(0, (1 << 32) - 1)
 #: The path of an existing file, or - for standard input.
@@ -35,6 +35,11 @@ version_option = click.option(
     help="Expected current version, or 0 if none exists. If the version differs, nothing is "
     "changed.",
 )
+
+
+def combine_options(*options: Decorator) -> Decorator:
+    """Return a decorator that adds options and arguments to a command, in this order."""
+    return lambda command: reduce(lambda inner, option: option(inner), reversed(options), command)
 
 
 def is_specified(name: str) -> bool:

@@ -7,24 +7,23 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftd.cli.support.argument_types import Callback
+from raftd.cli.support.argument_types import Callback, combine_options
 from raftd.errors import ConfigError
 
 if TYPE_CHECKING:
     from raftd.storage.filesystem import FileSystem
 
-
-def directory_options(command: Callback) -> Callback:
-    """Add the options that select a node's data directory, as in `raftd serve`."""
-    config = click.option("--config", "-c", type=click.Path(), help="Cluster configuration file.")
-    node = click.option("--node", "-n", metavar="ID", help="Node id.")
-    data = click.option(
+#: The options that select a node's data directory, as in `raftd serve`.
+directory_options = combine_options(
+    click.option("--config", "-c", type=click.Path(), help="Cluster configuration file."),
+    click.option("--node", "-n", metavar="ID", help="Node id."),
+    click.option(
         "--data",
         "-d",
         type=click.Path(),
         help="Parent of the nodes' data directories.  [default: set by --config, or raftd-data]",
-    )
-    return config(node(data(command)))
+    ),
+)
 
 
 def data_directory(command: Callback) -> Callback:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.argument_types import ID, PRIORITY, Callback, Decorator
+from raftd.cli.support.argument_types import ID, PRIORITY, Decorator, combine_options
 from raftd.common.number_options import SECONDS, Number
 
 token_option = click.option(
@@ -38,7 +38,8 @@ def header_option(help: str = "Header of the job.") -> Decorator:
     )
 
 
-_NEW_JOB_OPTIONS = (
+#: The attributes of a new job, named like the arguments of `Client.put`.
+new_job_options = combine_options(
     delay_option,
     click.option(
         "--priority",
@@ -74,13 +75,6 @@ key_option = click.option(
     help="Idempotency key: repeating the put with this key creates no jobs and prints the original "
     "ids. A key lasts for an hour, or less if memory is short.",
 )
-
-
-def new_job_options(command: Callback) -> Callback:
-    """Add the attributes of a new job as options, named like the arguments of `Client.put`."""
-    for option in reversed(_NEW_JOB_OPTIONS):
-        command = option(command)
-    return command
 
 
 def _parse_headers(values: tuple[str, ...]) -> dict[str, str]:

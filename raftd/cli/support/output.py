@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 import click
 import msgspec
 
-from raftd.cli.support.argument_types import Callback, Decorator
+from raftd.cli.support.argument_types import Decorator, combine_options
 from raftd.common.reporting import Progress, printable, printable_json
 
 if TYPE_CHECKING:
@@ -39,14 +39,11 @@ def json_rows(default: JsonFormat) -> Decorator:
     `--json` selects the format `default`, and the second option selects the other format. The
     command receives the format as the argument `form`, which is None if neither is given.
     """
-
-    def decorator(command: Callback) -> Callback:
-        for form in sorted(_HELP, key=default.__eq__):  # `--help` shows the last one first
-            name = "--json" if form == default else f"--json-{form}"
-            command = click.option(name, "form", flag_value=form, help=_HELP[form])(command)
-        return command
-
-    return decorator
+    other: JsonFormat = "array" if default == "lines" else "lines"
+    return combine_options(
+        click.option("--json", "form", flag_value=default, help=_HELP[default]),
+        click.option(f"--json-{other}", "form", flag_value=other, help=_HELP[other]),
+    )
 
 
 def print_json(value: object, is_indented: bool = False) -> None:

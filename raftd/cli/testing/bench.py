@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,13 +25,17 @@ _WITH_TLS = ("nats-fsync-tls", "rabbitmq-tls", "postgresql-standby-tls")
 _RAFTD_VARIANTS = ("raftd-production", "raftd-tls", "raftd-http")
 _FILE = click.Path(dir_okay=False, writable=True, path_type=Path)
 
-
 _DATA = click.option(
     "--data",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Parent directory for node data, on the disk to measure.  [default: a temporary "
     "directory]",
 )
+_SIZE = click.option(
+    "--size", default=200, type=click.IntRange(0, 65_535), help="Size of a job body in bytes."
+)
+_seconds_option = partial(click.option, "--seconds", type=Number(0.1, 600))
+_rounds_option = partial(click.option, "--rounds", type=click.IntRange(1, 100))
 
 
 @click.group(invoke_without_command=True, short_help="Measure throughput and latency.")
@@ -55,9 +60,7 @@ _DATA = click.option(
     type=click.IntRange(1, 1_000),
     help="Number of concurrent requests on each connection.",
 )
-@click.option(
-    "--size", default=200, type=click.IntRange(0, 65_535), help="Size of a job body in bytes."
-)
+@_SIZE
 @click.option(
     "--rate",
     type=Number(1, math.inf, max_open=True),
@@ -83,24 +86,14 @@ _DATA = click.option(
     type=click.Choice(["all", "leader", "followers"]),
     help="Nodes that clients connect to. PostgreSQL and Redis clients always use the primary.",
 )
-@click.option(
-    "--seconds",
-    default=4.0,
-    type=Number(0.1, 600),
-    help="Duration of a round in seconds, after the warm-up.",
-)
+@_seconds_option(default=4.0, help="Duration of a round in seconds, after the warm-up.")
 @click.option(
     "--warm-up",
     default=1.0,
     type=Number(0, 600),
     help="Duration of the warm-up before each round in seconds.",
 )
-@click.option(
-    "--rounds",
-    default=3,
-    type=click.IntRange(1, 100),
-    help="Number of rounds per workload and server.",
-)
+@_rounds_option(default=3, help="Number of rounds per workload and server.")
 @click.option("--nodes", default=3, type=click.IntRange(1, 13), help="Number of nodes.")
 @click.option(
     "--processes",
@@ -193,9 +186,7 @@ def bench_entries() -> None:
 @click.option(
     "--jobs", default=1_000_000, type=click.IntRange(1, 100_000_000), help="Number of jobs."
 )
-@click.option(
-    "--size", default=200, type=click.IntRange(0, 65_535), help="Size of a job body in bytes."
-)
+@_SIZE
 @click.option(
     "--churn",
     is_flag=True,
@@ -292,18 +283,8 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 
 
 @bench.command("client", short_help="Compare the client protocol with the line protocol.")
-@click.option(
-    "--seconds",
-    default=3.0,
-    type=Number(0.1, 600),
-    help="Duration of a round in seconds, after a warm-up of one second.",
-)
-@click.option(
-    "--rounds",
-    default=3,
-    type=click.IntRange(1, 100),
-    help="Number of rounds for each protocol, each with a new cluster.",
-)
+@_seconds_option(default=3.0, help="Duration of a round in seconds, after a warm-up of one second.")
+@_rounds_option(default=3, help="Number of rounds for each protocol, each with a new cluster.")
 @_DATA
 def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
     """Compare batched puts and pushed jobs with individual line protocol commands."""
@@ -322,7 +303,7 @@ def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
     type=click.IntRange(1, 1_000),
     help="Number of jobs that the worker reserves at a time.",
 )
-@click.option("--rounds", default=3, type=click.IntRange(1, 100), help="Number of rounds.")
+@_rounds_option(default=3, help="Number of rounds.")
 @_DATA
 def bench_worker(jobs: int, prefetch: int, rounds: int, data: Path | None) -> None:
     """Measure how fast the blocking client deletes jobs, with and without waiting for commits.
@@ -351,15 +332,8 @@ def bench_worker(jobs: int, prefetch: int, rounds: int, data: Path | None) -> No
 @click.option(
     "--groups", default=100_000, type=click.IntRange(1, 10_000_000), help="Number of groups."
 )
-@click.option(
-    "--seconds", default=1.0, type=Number(0.1, 600), help="Duration of a round in seconds."
-)
-@click.option(
-    "--rounds",
-    default=40,
-    type=click.IntRange(1, 100),
-    help="Number of rounds with and without groups.",
-)
+@_seconds_option(default=1.0, help="Duration of a round in seconds.")
+@_rounds_option(default=40, help="Number of rounds with and without groups.")
 @_DATA
 def bench_workflows(**arguments: Any) -> None:
     """Measure the fairness of groups, the cost of ordered groups, and the pauses of a large parent.
