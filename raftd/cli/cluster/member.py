@@ -27,15 +27,7 @@ from raftd.common.peer_port import check_node_is_stopped
 from raftd.errors import CommandRefused, RaftdError
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration
-from raftd.wire.client import (
-    AddMemberRequest,
-    Done,
-    Failed,
-    Members,
-    MembersRequest,
-    PromoteMemberRequest,
-    RemoveMemberRequest,
-)
+from raftd.wire import client as w
 
 _POLL_INTERVAL_S = 0.2
 #: Seconds to wait for another node to confirm a removal. This allows for an election.
@@ -59,7 +51,7 @@ def member_list(cluster: ClusterClient, as_json: bool) -> None:
         show(members)
 
 
-def show(members: Members) -> None:
+def show(members: w.Members) -> None:
     """Print a table of the members, followed by warnings."""
     rows = (
         (row["node"], row["as"], row["peer"], "leader" if row["node"] == members.leader else "")
@@ -81,7 +73,7 @@ def show(members: Members) -> None:
         )
 
 
-def as_fields(members: Members) -> dict[str, Any]:
+def as_fields(members: w.Members) -> dict[str, Any]:
     """Return the members as JSON fields.
 
     `as` is kept for compatibility. Unlike `state`, it also shows whether a voter is joining.
@@ -113,8 +105,8 @@ def _member_fields(configuration: Configuration, node: int) -> dict[str, object]
     }
 
 
-def _request_members(cluster: ClusterClient) -> Members:
-    return cluster.request(MembersRequest(1), Members)
+def _request_members(cluster: ClusterClient) -> w.Members:
+    return cluster.request(w.MembersRequest(1), w.Members)
 
 
 def _address_options(is_required: bool) -> Decorator:
@@ -151,7 +143,7 @@ def member_add(node: int, host: str, peer: int, client: int, cluster: ClusterCli
     configuration file that contains all nodes. Nodes that start with --join do not need this
     command, because they add themselves.
     """
-    cluster.request(AddMemberRequest(1, node, host, peer, client), Done)
+    cluster.request(w.AddMemberRequest(1, node, host, peer, client), w.Done)
     click.echo(f"node {node} is a learner. Once started and caught up, it will become a voter")
 
 
@@ -163,7 +155,7 @@ def member_promote(node: int, cluster: ClusterClient) -> None:
 
     The command fails if the node has not caught up.
     """
-    cluster.request(PromoteMemberRequest(1, node), Done)
+    cluster.request(w.PromoteMemberRequest(1, node), w.Done)
     click.echo(f"node {node} is a voter")
 
 
@@ -184,12 +176,12 @@ def _remove_member(node: int, cluster: ClusterClient) -> None:
     with cluster.connect() as connection:
         reply: object
         try:
-            reply = connection.send_request(RemoveMemberRequest(1, node)).reply
+            reply = connection.send_request(w.RemoveMemberRequest(1, node)).reply
         except NoReply as error:
-            reply = Failed(AdminOutcome.UNKNOWN, f"no reply: {error}")
-    is_unknown = isinstance(reply, Failed) and reply.outcome is AdminOutcome.UNKNOWN
+            reply = w.Failed(AdminOutcome.UNKNOWN, f"no reply: {error}")
+    is_unknown = isinstance(reply, w.Failed) and reply.outcome is AdminOutcome.UNKNOWN
     if not (is_unknown and _is_removed(node, cluster)):
-        check_reply(reply, Done)
+        check_reply(reply, w.Done)
     click.echo(f"node {node} has been removed")
     _suggest_revocation(node, cluster)
 
@@ -229,7 +221,7 @@ def _is_removed(node: int, cluster: ClusterClient) -> bool:
     deadline_s = time.monotonic() + _CONFIRM_TIMEOUT_S
     while time.monotonic() < deadline_s:
         with suppress(NoReply), cluster.connect() as connection:
-            members = check_reply(connection.send_request(MembersRequest(1)).reply, Members)
+            members = check_reply(connection.send_request(w.MembersRequest(1)).reply, w.Members)
             if members.is_settled and node in members.configuration.removed:
                 return True
         time.sleep(_POLL_INTERVAL_S)  # an election may be in progress
@@ -295,7 +287,7 @@ def member_replace(
             check_node_is_stopped(address.host, address.peer)
             _remove_member(old, cluster)
             is_replaced = True
-        cluster.request(AddMemberRequest(1, new, host, peer, client), Done)
+        cluster.request(w.AddMemberRequest(1, new, host, peer, client), w.Done)
     click.echo(f"node {new} is a member; waiting for it to catch up and become a voter")
     deadline_s = time.monotonic() + wait
     while (

@@ -27,15 +27,7 @@ from raftd.common.diagnostics import print_error
 from raftd.common.reporting import Progress, describe_jobs
 from raftd.errors import CommandRefused, RaftdError
 from raftd.raft.admin_results import AdminOutcome
-from raftd.wire.client import (
-    Failed,
-    Members,
-    MembersRequest,
-    ScrubRequest,
-    ScrubStatus,
-    Status,
-    StatusRequest,
-)
+from raftd.wire import client as w
 from raftd.wire.client.status import Agreement
 
 _POLL_INTERVAL_S = 0.1
@@ -62,7 +54,7 @@ class _Member:
     address: HostPort | None = None
     connection: AdminConnection | None = None
     error: str = ""
-    status: ScrubStatus | None = None
+    status: w.ScrubStatus | None = None
     #: The time at which `status` last changed.
     changed_s: float = 0.0
 
@@ -85,7 +77,7 @@ class _Member:
         elif time.monotonic() - self.changed_s >= timeout_s:
             self.error = f"its scrub has made no progress for {timeout_s:g} s; see its log"
 
-    def _ask_if_diverged(self, cluster: ClusterClient) -> ScrubStatus | None:
+    def _ask_if_diverged(self, cluster: ClusterClient) -> w.ScrubStatus | None:
         """Return the status if the node has closed the connection because it has diverged."""
         assert self.address is not None
         with suppress(RaftdError):
@@ -94,12 +86,12 @@ class _Member:
                 return status
         return None
 
-    def _request_status(self, should_start: bool) -> ScrubStatus:
+    def _request_status(self, should_start: bool) -> w.ScrubStatus:
         assert self.connection is not None
-        reply = self.connection.send_request(ScrubRequest(2, should_start)).reply
-        if isinstance(reply, Failed) and reply.outcome is AdminOutcome.INVALID:
+        reply = self.connection.send_request(w.ScrubRequest(2, should_start)).reply
+        if isinstance(reply, w.Failed) and reply.outcome is AdminOutcome.INVALID:
             raise CommandRefused("its version of raftd cannot scrub; upgrade it")
-        return check_reply(reply, ScrubStatus)
+        return check_reply(reply, w.ScrubStatus)
 
 
 @click.command(short_help="Check and repair the files and states of all nodes.")
@@ -141,14 +133,16 @@ def _connect(cluster: ClusterClient) -> list[_Member]:
     """
     from concurrent.futures import ThreadPoolExecutor
 
-    def identify(address: HostPort) -> tuple[AdminConnection, Status] | RaftdError:
+    def identify(address: HostPort) -> tuple[AdminConnection, w.Status] | RaftdError:
         try:
             connection = cluster.enter_context(cluster.connect_to(address))
-            return connection, check_reply(connection.send_request(StatusRequest(1)).reply, Status)
+            return connection, check_reply(
+                connection.send_request(w.StatusRequest(1)).reply, w.Status
+            )
         except RaftdError as error:
             return error
 
-    reply = cluster.request(MembersRequest(1), Members)
+    reply = cluster.request(w.MembersRequest(1), w.Members)
     configuration = reply.configuration
     listed = find_client_addresses(reply, cluster.addresses[0][0])
     addresses = list(dict.fromkeys(cluster.addresses + listed))
@@ -188,7 +182,7 @@ def _run(members: list[_Member], cluster: ClusterClient, progress: Progress) -> 
         time.sleep(_POLL_INTERVAL_S)  # nodes do not push their progress
 
 
-def _row(node: int, status: ScrubStatus) -> tuple[object, ...]:
+def _row(node: int, status: w.ScrubStatus) -> tuple[object, ...]:
     size = format_size(status.read_bytes)
     counts = (status.damaged_files, status.repaired_jobs, status.lost_jobs)
     return node, size, *counts, status.state or "–"
@@ -203,7 +197,7 @@ def _as_fields(member: _Member) -> dict[str, object]:
     return {"node": member.node, "result": fields}
 
 
-def _find_problems(results: dict[int, ScrubStatus]) -> Iterator[str]:
+def _find_problems(results: dict[int, w.ScrubStatus]) -> Iterator[str]:
     """Yield a line for each state that differs, then for damage that remains, then the remedy."""
     for node, status in results.items():
         if problem := _STATE_PROBLEMS.get(status.state):

@@ -31,18 +31,7 @@ from raftd.errors import CommandRefused, LoginFailed, RaftdError
 from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.raft.membership import format_nodes
 from raftd.schema.levels import MEMORY_LIMIT_LEVEL
-from raftd.wire.client import (
-    AttentionFound,
-    AttentionRequest,
-    Holder,
-    Members,
-    MembersRequest,
-    SnapshotFailures,
-    SnapshotsRequest,
-    Status,
-    StatusRequest,
-    StopIntent,
-)
+from raftd.wire import client as w
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -76,7 +65,7 @@ _GATEWAY = ("node", "incarnation", "is_open", "clients")
 _STRICT_LEVEL = 1
 
 
-class DetailedStatus(Status, frozen=True, array_like=True, tag=40):
+class DetailedStatus(w.Status, frozen=True, array_like=True, tag=40):
     """A status with more details. The snapshot and memory fields are None for older nodes."""
 
     snapshot_failures: int | None = None
@@ -94,9 +83,9 @@ class DetailedStatus(Status, frozen=True, array_like=True, tag=40):
     is_diverged: bool = False
     disputed_with: tuple[int, ...] = ()
     disk_limit_bytes: int = 0
-    largest: tuple[Holder, ...] = ()
+    largest: tuple[w.Holder, ...] = ()
     are_disks_too_small: bool = False
-    stop_intent: StopIntent = ""
+    stop_intent: w.StopIntent = ""
 
 
 #: The status of each node, or the reason why it is not available.
@@ -177,11 +166,13 @@ def _request_concerns(cluster: ClusterClient, results: Results) -> list[str]:
     """Return the first lines of `raftd attention`, preferably from the leader."""
     replies = _replies(results)
     address = max(replies, key=lambda each: replies[each].role == "leader", default=None)
-    if address is None or replies[address].feature_level < AttentionRequest.since:
+    if address is None or replies[address].feature_level < w.AttentionRequest.since:
         return []
     try:
         with cluster.connect_to(address) as connection:
-            found = check_reply(connection.send_request(AttentionRequest(1)).reply, AttentionFound)
+            found = check_reply(
+                connection.send_request(w.AttentionRequest(1)).reply, w.AttentionFound
+            )
     except RaftdError as error:
         return [printable(f"cannot determine what needs attention: {error}")]
     lines = list(describe_concerns(found.concerns[:_MAX_CONCERNS], is_brief=True))
@@ -198,7 +189,7 @@ def _find_members(cluster: ClusterClient, addresses: list[HostPort]) -> list[Hos
     """Return the client listeners of all members, according to the first node to reply."""
     for address in addresses:
         with suppress(RaftdError), cluster.connect_to(address) as connection:
-            reply = check_reply(connection.send_request(MembersRequest(1)).reply, Members)
+            reply = check_reply(connection.send_request(w.MembersRequest(1)).reply, w.Members)
             return find_client_addresses(reply, address[0])
     return []
 
@@ -210,7 +201,7 @@ def request_statuses(cluster: ClusterClient, addresses: list[HostPort]) -> Resul
     def request(address: HostPort) -> DetailedStatus | RaftdError:
         try:
             with cluster.connect_to(address) as connection:
-                reply = check_reply(connection.send_request(StatusRequest(1)).reply, Status)
+                reply = check_reply(connection.send_request(w.StatusRequest(1)).reply, w.Status)
                 return _with_failures(reply, _request_failures(connection, reply.feature_level))
         except RaftdError as error:
             return error
@@ -223,16 +214,16 @@ def _request_failures(connection: AdminConnection, level: int) -> object:
     if level == _STRICT_LEVEL:
         return None
     try:
-        return connection.send_request(SnapshotsRequest(2)).reply
+        return connection.send_request(w.SnapshotsRequest(2)).reply
     except NoReply:
         if level:
             raise
         return None  # an old node that does not know its cluster's feature level
 
 
-def _with_failures(status: Status, failures: object) -> DetailedStatus:
+def _with_failures(status: w.Status, failures: object) -> DetailedStatus:
     fields = msgspec.structs.asdict(status)
-    if not isinstance(failures, SnapshotFailures):
+    if not isinstance(failures, w.SnapshotFailures):
         return DetailedStatus(**fields)
     details = msgspec.structs.asdict(failures)
     return DetailedStatus(
@@ -249,7 +240,7 @@ def _format_memory(status: DetailedStatus) -> str:
     return f"{format_size(status.memory_bytes)}/{format_size(status.max_memory_bytes)}"
 
 
-def _row(address: HostPort, status: DetailedStatus, leader: Status | None) -> dict[str, object]:
+def _row(address: HostPort, status: DetailedStatus, leader: w.Status | None) -> dict[str, object]:
     """Return a node's table row, keyed by column heading."""
     match = lag = gateway = clients = "–"
     if leader is not None:

@@ -9,15 +9,7 @@ from raftd.errors import CommandRefused
 from raftd.jobs.auth.users import Access, Token, User, removes_access
 from raftd.schema.replies import AccessChanged, AccessRefused
 from raftd.schema.users import Change, Password, find_operator_methods
-from raftd.wire.client import (
-    AuditFound,
-    AuditRecord,
-    AuditRequest,
-    ChangeAccessRequest,
-    UserInfo,
-    UsersFound,
-    UsersRequest,
-)
+from raftd.wire import client as w
 from raftd.wire.validation import find_access_problem
 
 #: Error message for each reason in `AccessRefused`.
@@ -45,7 +37,7 @@ def change_access(cluster: ClusterClient, *changes: Change, force: bool = False)
         raise CommandRefused(problem)
     if not force and any(map(removes_access, changes)):
         _check_changed(_try_on_copy(cluster, list(changes)))
-    _check_changed(cluster.request(ChangeAccessRequest(1, list(changes), force), object))
+    _check_changed(cluster.request(w.ChangeAccessRequest(1, list(changes), force), object))
 
 
 def _try_on_copy(cluster: ClusterClient, changes: list[Change]) -> AccessChanged | AccessRefused:
@@ -72,23 +64,25 @@ def _check_changed(reply: object) -> None:
     check_reply(reply, AccessChanged)
 
 
-def request_users(cluster: ClusterClient, name: str) -> list[UserInfo]:
-
-    users: list[UserInfo] = []
-    page = UsersFound([], has_more=True)
+def request_users(cluster: ClusterClient, name: str) -> list[w.UserInfo]:
+    """Return the user `name`, or all users if it is empty. Raises CommandRefused."""
+    users: list[w.UserInfo] = []
+    page = w.UsersFound([], has_more=True)
     while page.has_more:
-        page = cluster.request(UsersRequest(1, name, users[-1].name if users else ""), UsersFound)
+        page = cluster.request(
+            w.UsersRequest(1, name, users[-1].name if users else ""), w.UsersFound
+        )
         users += page.users
     if name and not users:
         raise CommandRefused(f"user {name} does not exist")
     return users
 
 
-def read_audit_log(cluster: ClusterClient) -> Iterator[AuditRecord]:
+def read_audit_log(cluster: ClusterClient) -> Iterator[w.AuditRecord]:
     """Yield the records of the audit log, newest first."""
     before, has_more = 0, True
     while has_more:
-        page = cluster.request(AuditRequest(1, before, 1_000), AuditFound)
+        page = cluster.request(w.AuditRequest(1, before, 1_000), w.AuditFound)
         yield from page.records
         has_more = page.has_more
         before = page.records[-1].number if page.records else 0

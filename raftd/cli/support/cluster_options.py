@@ -1,4 +1,9 @@
-"""The options that select a cluster, and connections to its nodes."""
+"""The options that select a cluster, and connections to its nodes.
+
+A command with `@cluster_options()` receives a `ClusterClient`. For jobs and tubes, it uses the
+ordinary Python client, which retries on other nodes. Requests about members, users and the status
+of a node use a plain connection instead, because they concern one node or must not be repeated.
+"""
 
 from __future__ import annotations
 

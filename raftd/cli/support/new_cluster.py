@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
 
 def member_address(config: Config, node: int) -> MemberAddress:
-
     address = config.address(node)
     return MemberAddress(address.host, address.peer, address.client or 0)
 
