@@ -6,24 +6,14 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
-from raftd.backups.backup_file import (
-    COPY_BYTES,
-    DamagedBodyFiles,
-    read_body_file,
-    write_backup,
-)
+from raftd.backups.backup_file import COPY_BYTES, DamagedBodyFiles, read_body_file, write_backup
 from raftd.backups.data_directory import lock_directory
 from raftd.backups.directory_state import DirectoryState
 from raftd.backups.disk_space import BackupSpace
 from raftd.backups.rotation import Backup
 from raftd.backups.saved_state import SavedState
 from raftd.backups.scratch_files import ScratchFiles
-from raftd.backups.served_backup import (
-    SERVED_PATH,
-    BackupSource,
-    ServedBackup,
-    ServedState,
-)
+from raftd.backups.served_backup import SERVED_PATH, BackupSource, ServedBackup, ServedState
 from raftd.common.addresses import format_address
 from raftd.common.new_files import check_does_not_exist
 from raftd.common.reporting import Progress

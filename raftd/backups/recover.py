@@ -11,12 +11,7 @@ from raftd.backups.backup_file import read_body_file
 from raftd.backups.damaged_bodies import describe_damage
 from raftd.backups.data_directory import lock_directory
 from raftd.backups.directory_state import DirectoryState
-from raftd.backups.new_directory import (
-    building_directory,
-    find_warnings,
-    write_file,
-    write_state,
-)
+from raftd.backups.new_directory import building_directory, find_warnings, write_file, write_state
 from raftd.common.peer_port import check_node_is_stopped
 from raftd.errors import CommandRefused
 from raftd.raft.messages import MemberAddress

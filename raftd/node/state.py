@@ -59,12 +59,7 @@ class NodeState(ABC):
         self.raft = Raft(
             config.raft,
             config.first_configuration if snapshots.meta is None else snapshots.meta.configuration,
-            Log(
-                opened.entries,
-                opened.base,
-                opened.term_starts,
-                config.limits.log_memory_bytes,
-            ),
+            Log(opened.entries, opened.base, opened.term_starts, config.limits.log_memory_bytes),
             HardState(identity.term, identity.voted_for, identity.uncertain),
             identity.incarnation,
             environment.random,

@@ -18,21 +18,12 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    NoEncryption,
-    PrivateFormat,
-)
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftd.errors import RaftdError
 from raftd.pki.pem import read_certificates, read_crls, read_private_key
-from raftd.pki.revocations import (
-    Revocations,
-    identify,
-    key_hash,
-    key_hash_extension,
-)
+from raftd.pki.revocations import Revocations, identify, key_hash, key_hash_extension
 from raftd.pki.uris import node_uri, user_uri
 from raftd.system import files
 

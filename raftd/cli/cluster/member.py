@@ -11,12 +11,7 @@ from typing import Any
 import click
 
 from raftd.cli.cluster.safe_stop import find_own_node, wait_until_safe
-from raftd.cli.support.argument_types import (
-    ID,
-    Decorator,
-    combine_options,
-    parse_endpoint,
-)
+from raftd.cli.support.argument_types import ID, Decorator, combine_options, parse_endpoint
 from raftd.cli.support.cluster_options import ClusterClient, admin_options, check_reply
 from raftd.cli.support.output import build_table, create_console, json_object, print_json
 from raftd.client.admin_connection import NoReply

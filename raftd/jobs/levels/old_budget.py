@@ -9,12 +9,7 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from math import inf
 
-from raftd.jobs.capacity import (
-    eviction,
-    memory_and_disk_limits,
-    memory_estimate,
-    upkeep,
-)
+from raftd.jobs.capacity import eviction, memory_and_disk_limits, memory_estimate, upkeep
 from raftd.jobs.capacity.kept_data import Holding, Pool
 from raftd.jobs.levels.old_limits import WORK_SHARE
 from raftd.jobs.state import Queue

@@ -22,13 +22,7 @@ from raftd.server.network import Network, find_address, is_authenticated_peer
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.sockets import SocketTransport, is_secure
 from raftd.wire.frames import FrameDecoder
-from raftd.wire.join import (
-    Declined,
-    JoinReply,
-    JoinRequest,
-    decode_join,
-    encode_join,
-)
+from raftd.wire.join import Declined, JoinReply, JoinRequest, decode_join, encode_join
 
 _OnMessage = Callable[[SocketTransport, JoinRequest | JoinReply | None], None]
 

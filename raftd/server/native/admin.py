@@ -8,9 +8,7 @@ from functools import partial
 from twisted.internet.defer import Deferred, TimeoutError
 
 from raftd.common.clock import Clock
-from raftd.limits import (
-    HELLO_TIMEOUT_S,
-)
+from raftd.limits import HELLO_TIMEOUT_S
 from raftd.node.admin import describe_admin_request
 from raftd.node.node import Node
 from raftd.raft.admin_results import AdminOutcome, AdminResult
@@ -24,9 +22,7 @@ from raftd.raft.messages import (
 )
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.server.auth.read_permissions import (
-    check_operator,
-)
+from raftd.server.auth.read_permissions import check_operator
 from raftd.server.connection import ClientConnection
 from raftd.server.runtime.deferreds import back_up, wait_for
 from raftd.wire import client as w

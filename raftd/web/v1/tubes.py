@@ -11,11 +11,7 @@ from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.tube import Tube
-from raftd.limits import (
-    ENDLESS_PAUSE_MS,
-    MAX_JOBS_PER_OPERATION,
-    MAX_KICKED_JOBS,
-)
+from raftd.limits import ENDLESS_PAUSE_MS, MAX_JOBS_PER_OPERATION, MAX_KICKED_JOBS
 from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import operations
