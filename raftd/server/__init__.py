@@ -24,6 +24,7 @@ Read the files in this order:
    that the client listeners share.
 2. `line.py`, `native/` and `peer/`: the line, client and peer listeners.
 3. `network.py`, `tls/` and `auth/`: ports, encryption and authentication.
-4. `stats.py`, `health.py`, `event_reporter.py` and `history_service.py`: information for operators.
+4. `stats.py`, `health.py`, `event_reporter.py`, `history_service.py` and `attention/`: information
+   for operators.
 5. `membership/` and `runtime/`: joining a cluster, and the operating system.
 """

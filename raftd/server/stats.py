@@ -1,4 +1,8 @@
-"""The `stats` command: beanstalkd's keys in the same order, followed by raftd's own."""
+"""The reports that a node gives about itself, from its local state.
+
+`stats` answers the command of the line protocol: beanstalkd's keys in the same order, then raftd's
+own. `overview` and `describe_problems` answer `raftd status`, and `own_status` the other members.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections for join requests, and DNS lookups."""
+"""The I/O of automatic membership: DNS lookups, and one connection for each join request."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Client protocol read requests."""
+"""The read requests of the client protocol. The HTTP API shares the public functions.
+
+A read does not pass through the log. It runs on this node once the node has applied all
+acknowledged changes, so it must check the client's permissions itself. `READS` lists the handlers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Execution of commands and queries for an HTTP request, with a deadline."""
+"""The commands and queries of one HTTP request, with a deadline.
+
+The node serves sessions, but HTTP clients have none. An `Exchange` opens a session for a single
+request, and turns the node's callbacks into results that a handler can await.
+"""
 
 from __future__ import annotations
 
