@@ -18,18 +18,16 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     """Set and return `usage`, by default the queue's own. All nodes compute the same values."""
     bodies, policies, clients, counts = queue.bodies, queue.policies, queue.clients, queue.counts
     kept, large_bytes = queue.kept, bodies.stored_bytes + bodies.resident_bytes
-    stored_bytes = (
-        queue.jobs.count * sizes.JOB
-        + (bodies.total_bytes - large_bytes)
-        + len(queue.tubes) * sizes.TUBE
-    )
+    tube_count = len(queue.tubes)
+    stored_bytes = queue.jobs.count * sizes.JOB + tube_count * sizes.TUBE
+    stored_bytes += bodies.total_bytes - large_bytes
     # Sessions, and the growth of jobs that run or fail.
     other_bytes = len(clients.sessions) * sizes.SESSION + queue.watches * sizes.WATCH
     for gateway in queue.gateways.values():
         other_bytes += len(gateway.sessions) * sizes.CONNECTION
     has_margins = queue.rules.enforces_limits
     if queue.rules.takes_turns:
-        other_bytes += (len(queue.tubes) + queue.workflows.group_count) * sizes.TURN
+        other_bytes += (tube_count + queue.workflows.group_count) * sizes.TURN
     # This runs after each entry, so skip the tables that are empty.
     if queue.activities:
         other_bytes += queue.activities * sizes.ACTIVITY + counts.reserved * sizes.RESERVATION
@@ -39,7 +37,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
             other_bytes += len(queue.tracking.without_room) * sizes.WITHOUT_ROOM
         if retries := queue.ready_retries:
             other_bytes += retries * sizes.READY_RETRY
-            other_bytes += min(retries, len(queue.tubes)) * sizes.TUBE_RETRIES
+            other_bytes += min(retries, tube_count) * sizes.TUBE_RETRIES
     if large_bytes:
         stored_bytes += (len(bodies.resident) + bodies.stored_jobs) * sizes.LARGE_BODY
     if counts.delayed:
@@ -62,7 +60,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         if queue.space.swept_id is None:  # see `levels/upgrade_sweep.py`
             stored_bytes += len(policies.unique) * sizes.UNIQUE_KEY + policies.unique_key_bytes
     if workflows.group_count:
-        tubes = min(len(queue.tubes), workflows.group_count)
+        tubes = min(tube_count, workflows.group_count)
         stored_bytes += workflows.group_count * sizes.GROUP + workflows.group_name_bytes
         stored_bytes += tubes * sizes.TUBE_GROUPS
         other_bytes += tubes * sizes.TUBE_GROUPS_MARGIN * has_margins

@@ -49,7 +49,7 @@ def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) 
     reply: r.OperationReply | None = refusal
     if refusal is None or type(operation) is o.End:
         transition, _ = operation_table.TRANSITIONS[type(operation)]
-        reply = cast("r.OperationReply | None", transition(queue, session, operation))
+        reply = transition(queue, session, operation)  # type: ignore[assignment]  # `cast` is slow
     if reply is None:
         return
     session.replies[id] = (
