@@ -9,12 +9,14 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import pytest
 
 from raftd.client import Client, Unreachable
 from raftd.client.calls.jobs import change_reserved
+from raftd.client.calls.puts import PutOptions, put_one
 from raftd.client.core import deletes, pending_requests
 from raftd.client.drivers import thread
 from raftd.client.drivers.mailbox import Mailbox
@@ -410,3 +412,20 @@ def test_step_at_exit_runs_after_the_posted_steps(monkeypatch):
     monkeypatch.setattr(sys, "is_finalizing", lambda: True)
     mailbox.call(lambda: steps.append("close"))
     assert steps == ["delete", "close"]
+
+
+def test_other_thread_cannot_overtake_the_steps_that_the_main_thread_has_posted(
+    cluster, monkeypatch
+):
+    def run_outside_the_io_thread():
+        if threading.current_thread() is not queue._thread:
+            Mailbox.run(queue._mailbox)
+
+    with Client(url(cluster)) as queue, ThreadPoolExecutor() as pool:
+        first = put_one("overtaken", b"first", PutOptions())
+        with monkeypatch.context() as patch:
+            patch.setattr(queue._mailbox, "run", run_outside_the_io_thread)
+            queue._mailbox.post(lambda: queue._queue_call(first, lambda reply: None))
+            pool.submit(queue.put, "overtaken", "second").result()
+        queue.flush()
+        assert [job.text for job in queue.find("overtaken")] == ["first", "second"]
