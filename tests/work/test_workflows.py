@@ -7,9 +7,10 @@ from contextlib import suppress
 
 import pytest
 
-from raftd.client import Successor, TooLarge
+from raftd.client import Successor, TooLarge, TubeFull
 from raftd.testing import run_jobs
-from raftd.work.reserving.burst import DependentJobs
+from raftd.testing.local_cluster import wait_for
+from raftd.work.reserving.burst import Burst, DependentJobs
 
 
 @pytest.mark.parametrize(
@@ -113,8 +114,7 @@ def test_burst_drains_a_pipeline_with_a_bounded_tube(function, limit, queue, wor
 
 @pytest.mark.parametrize("options", [[], ["--max-jobs", "1"]], ids=["one process", "replaced"])
 def test_burst_awaits_its_postponed_steps_until_a_round_is_in_vain(options, queue, workers):
-    # A round ends only when no job is ready, so the delay must outlast the start of a process.
-    options = [*options, "--retry-delay", "2" if options else "0.5"]
+    options = [*options, "--retry-delay", "0.5"]
     first, second = workers.tube, f"{workers.tube}.next"
     queue.set_policy(first, {"max_attempts": 2})
     queue.set_policy(second, {"max_jobs": 1})
@@ -128,6 +128,28 @@ def test_burst_awaits_its_postponed_steps_until_a_round_is_in_vain(options, queu
     queue.put(first, "urgent", priority=0)  # it runs before the blocker, and again after it
     workers.run_burst("tasks:step", f"{second}=tasks:work", *options)
     assert workers.notes().endswith("done blocker\nstep urgent\nbegun urgent+\ndone urgent+\n")
+
+
+@pytest.mark.parametrize("steps", [1, 3])
+def test_burst_ends_although_its_postponed_steps_are_always_ready(steps, queue, workers):
+    first, second = workers.tube, f"{workers.tube}.next"
+    queue.set_policy(second, {"max_jobs": 1})
+    queue.put(second, "blocker", delay=600)
+    ids = queue.put_many(first, ["step"] * steps, priority=0)
+    queue.put(first, "other")
+    burst, texts = Burst(queue, [first, second]), []
+    while job := burst.reserve():
+        texts.append(job.text)
+        assert len(texts) < 20 * steps, "the burst does not end"
+        if job.text == "other":
+            job.delete()
+            continue
+        with pytest.raises(TubeFull):
+            job.delete(put=[Successor(second, "next")])
+        job.fail(delay=0.001)
+        wait_for(lambda: queue.peek(job.id).state == "ready")
+    assert "step" in texts[texts.index("other") :]
+    assert [queue.peek(id).attempts for id in ids] == [0] * steps
 
 
 def test_async_step_waits_for_room_without_blocking_the_loop(queue, workers):

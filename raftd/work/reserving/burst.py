@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
+from time import monotonic
 
 from raftd.client import Children, Client, Job, JobInfo, Refused
 from raftd.client.brokers.policy_reader import find_unreadable, read_policy
@@ -126,6 +127,8 @@ _CONNECT_TIMEOUT_S = 15.0
 _RESERVE_TIMEOUT_S = 0.25
 #: Maximum of that time while waiting for other workers, because each check can search for jobs.
 _MAX_RESERVE_TIMEOUT_S = 2.0
+#: Minimum time in seconds for which a stuck step is snoozed.
+_STUCK_DELAY_S = 1.0
 
 
 class Burst:
@@ -162,10 +165,7 @@ class Burst:
             self._client.connect(_CONNECT_TIMEOUT_S)
         timeout_s, is_last_try, logged = 0.0, False, ""
         while not self._has_ended:
-            job = self._reserve_beside_running_jobs()
-            if job is None and not self._has_ended:
-                job = self._client.reserve(*self._tubes, timeout=timeout_s, takes_turns=True)
-            if job is not None:
+            if (job := self._reserve_unless_stuck(timeout_s)) is not None:
                 self._running.append(job)
                 return job
             if is_last_try:
@@ -173,6 +173,7 @@ class Burst:
             elif self._has_predecessors() or self._is_rate_limited():
                 timeout_s = _RESERVE_TIMEOUT_S
             elif expected := self._dependents.find_expected() or self._find_postponed():
+                self._postponed.record_progress()  # other workers can make room during the wait
                 if timeout_s and expected != logged:
                     log.info("waiting for %s", logged := expected)
                 timeout_s = min(max(_RESERVE_TIMEOUT_S, 2 * timeout_s), _MAX_RESERVE_TIMEOUT_S)
@@ -183,6 +184,19 @@ class Burst:
     def _find_postponed(self) -> str:
         job = self._postponed.find_expected()
         return _describe(job) if job is not None else ""
+
+    def _reserve_unless_stuck(self, timeout_s: float) -> Job | None:
+        """Return a job, or None if only stuck steps are ready. They are snoozed without a run."""
+        stuck_s = None
+        while True:
+            job = self._reserve_beside_running_jobs()
+            if job is None and not self._has_ended:
+                job = self._client.reserve(*self._tubes, timeout=timeout_s, takes_turns=True)
+            if job is None or not self._postponed.is_stuck(job.id, (j.id for j in self._running)):
+                return job
+            # The delay grows, so that all steps are eventually delayed at the same time.
+            stuck_s, timeout_s = stuck_s or monotonic(), 0
+            job.snooze(_STUCK_DELAY_S + monotonic() - stuck_s, wait=False)
 
     def _reserve_beside_running_jobs(self) -> Job | None:
         """Wait for a job until no job is running. Return None if none has arrived.
@@ -208,7 +222,9 @@ class Burst:
         for job in jobs:
             if job._reservation.has_slot or job.is_held:  # a rejected step is held again
                 self._running.append(job)
-            elif job._reservation.lacks_room and self._trusts_others:
+            elif not job._reservation.lacks_room:
+                self._postponed.record_progress()
+            elif self._trusts_others:
                 self._postponed.add(job.id)
         return bool(self._running)
 

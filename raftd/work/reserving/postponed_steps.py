@@ -1,21 +1,31 @@
-"""The steps of a burst that have lacked room. It awaits them in rounds, until one is in vain.
+"""The postponed steps of a burst, and the decision whether to try them again.
 
-The rounds must outlast a process that is replaced. All processes of a worker therefore append their
+A *step* is a job that puts successors when it is deleted. If they lack room, the step is postponed.
+A burst retries its postponed steps in *rounds*, and gives up after a round in which the same steps
+were postponed again. A round ends when no job is ready. Steps with a short delay could prevent that
+forever, so a step counts as *stuck* if it is postponed repeatedly while no other job ends.
+
+This state must outlast a process that is replaced. All processes of a worker therefore append their
 events to one *journal*, and derive their state from it.
 """
 
 from __future__ import annotations
 
 import os
+from collections import Counter
+from collections.abc import Iterable
 from contextlib import suppress
 from struct import Struct
 
 from raftd.client import Client, JobInfo, Refused
 from raftd.system.files import create_unnamed
 
-#: An event is the id of a postponed job, or `_NEW_ROUND`.
+#: An event is the id of a postponed job, `_NEW_ROUND` or `_PROGRESS`.
 _EVENT = Struct("Q")
 _NEW_ROUND = 0
+_PROGRESS = 2**64 - 1
+#: Number of postponements without progress after which a step is stuck.
+_STUCK_COUNT = 2
 
 
 def create_journal() -> int:
@@ -37,9 +47,22 @@ class PostponedSteps:
         self._awaited: list[int] = []
         self._round: set[int] = set()
         self._next_round: set[int] = set()
+        #: How often each step was postponed since the last progress.
+        self._counts: Counter[int] = Counter()
 
     def add(self, id: int) -> None:
         self._record(id)
+
+    def record_progress(self) -> None:
+        """Record an event that can make room, so that no step is stuck."""
+        self._read_journal()
+        if self._counts:
+            self._record(_PROGRESS)
+
+    def is_stuck(self, id: int, running: Iterable[int]) -> bool:
+        """Return whether a job is a stuck step, and all `running` jobs are postponed steps too."""
+        self._read_journal()
+        return self._counts[id] >= _STUCK_COUNT and all(other in self._counts for other in running)
 
     def find_expected(self) -> JobInfo | None:
         """Return a step that is worth waiting for."""
@@ -78,8 +101,11 @@ class PostponedSteps:
                 self._apply(event)
 
     def _apply(self, event: int) -> None:
-        if event != _NEW_ROUND:
+        if event == _PROGRESS:
+            self._counts.clear()
+        elif event != _NEW_ROUND:
             self._next_round.add(event)
+            self._counts[event] += 1
         elif self._is_round_worthwhile:  # two processes can start the same round
             self._round, self._next_round = self._next_round, set()
             self._awaited = sorted(self._round)
