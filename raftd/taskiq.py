@@ -11,12 +11,12 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial, wraps
 from math import inf
 from time import monotonic
-from typing import Any
+from typing import Any, ClassVar, Protocol
 from uuid import uuid4
 from weakref import WeakSet
 
@@ -68,6 +68,7 @@ with check_imports("taskiq"):
     )
     from taskiq.depends.progress_tracker import TaskProgress
     from taskiq.exceptions import NoResultError, ResultGetError, TaskiqResultTimeoutError
+    from taskiq.receiver import Receiver
 
 log = logging.getLogger("raftd.taskiq")
 
@@ -263,18 +264,41 @@ def _find_attempt() -> _Attempt | None:
 
 
 class _Message(AckableMessage):
-    """A message that starts its attempt when Taskiq reads `data`.
+    """A message, with the attempt that starts when a worker processes the message."""
 
-    Taskiq has no hook that identifies the asyncio task of a message or reports its failure.
+    model_config: ClassVar = {"arbitrary_types_allowed": True}
+    attempt: _Attempt
+
+
+class _Receiver(Protocol):
+    """Taskiq's worker, which runs `callback` in a new asyncio task for each message."""
+
+    callback: Callable[..., Awaitable[None]]
+
+
+def _start_attempts(initialize: Callable[..., None]) -> Callable[..., None]:
+    """Extend the constructor of `Receiver`, so that its `callback` starts the message's attempt.
+
+    Middleware would be too late: it sees neither the message nor a failure to decode it. Each
+    receiver is changed separately, because a program's subclass can replace `callback`.
     """
 
-    attempt: Any
+    @wraps(initialize)
+    def create(receiver: _Receiver, *arguments: object, **options: object) -> None:
+        initialize(receiver, *arguments, **options)
+        callback = receiver.callback
 
-    def __getattribute__(self, name: str) -> Any:
-        if name == "data":
-            with suppress(RuntimeError):  # no event loop is running
-                self.attempt.start()
-        return super().__getattribute__(name)
+        async def process(message: object, *arguments: object, **options: object) -> None:
+            if isinstance(message, _Message):
+                message.attempt.start()
+            await callback(message, *arguments, **options)
+
+        receiver.callback = process
+
+    return create
+
+
+Receiver.__init__ = _start_attempts(Receiver.__init__)
 
 
 class _Outcome(TaskiqMiddleware):

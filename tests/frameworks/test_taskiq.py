@@ -61,8 +61,9 @@ def test_time_limit_of_the_tube_starts_with_the_task(node_url, raftd):
     async def run():
         await broker.startup()
         messages = broker.listen()
-        first, _ = await anext(messages), await anext(messages)
-        assert first.data == b"a"
+        first, second = await anext(messages), await anext(messages)
+        assert second.data == b"b"  # reading a message does not start it
+        first.attempt.start()
         await asyncio.to_thread(wait_for_states, raftd, "taskiq-limited", "buried", "reserved")
         await broker.shutdown()
 
@@ -514,6 +515,21 @@ def test_skipped_message_is_buried(node_url, raftd, error):
     assert [job.error for job in raftd.find(tube, state="buried")] == [error]
 
 
+def test_receiver_with_its_own_callback_starts_the_attempt(node_url, raftd):
+    class OwnReceiver(Receiver):
+        async def callback(self, message, raise_err=False):
+            await message.ack()
+
+    async def run():
+        async with (broker := RaftdBroker(node_url, tube="taskiq-own-receiver")):
+            messages = broker.listen()
+            await asyncio.create_task(OwnReceiver(broker).callback(message=await anext(messages)))
+
+    raftd.put("taskiq-own-receiver", "not a task")
+    asyncio.run(run())
+    assert raftd.peek_next("taskiq-own-receiver", "buried").error == "not a Taskiq message"
+
+
 def test_only_tasks_that_have_started_are_in_progress(node_url, raftd):
     """If the worker crashes, the cluster counts a failed attempt for the jobs in progress."""
     broker = RaftdBroker(node_url, tube="taskiq-started")
@@ -522,8 +538,10 @@ def test_only_tasks_that_have_started_are_in_progress(node_url, raftd):
     async def run():
         async with broker:
             messages = broker.listen()
-            first, second, _ = [await anext(messages) for _ in range(3)]
-            assert (first.data, second.data) == (b"a", b"b")
+            first, second, third = [await anext(messages) for _ in range(3)]
+            assert third.data == b"c"
+            first.attempt.start()
+            second.attempt.start()
             await (await broker._clients.get()).flush()
             return [job.running_for is not None for job in raftd.find("taskiq-started")]
 
