@@ -15,17 +15,18 @@ from functools import partial
 from typing import Any
 from uuid import uuid4
 
-from raftd.client import Client, Job, NotAuthorized, TooLarge
+from raftd.client import Client, Job, NotAuthorized, TooLarge, internal
 from raftd.client.brokers.follow_ups import (
     TaskAttempt,
+    build_put,
     current_attempt,
     is_temporary,
-    mark_retry,
     name_action,
     persist,
     publish,
     record_errors,
     report_unpublished,
+    rule_out_postponing,
     set_attempt,
 )
 from raftd.client.brokers.put_batch import batch_puts, find_batch
@@ -35,7 +36,7 @@ from raftd.client.brokers.reports import (
     delete_reported,
     describe_attempt,
 )
-from raftd.client.brokers.result_links import AwaitedResults, Ending, request_notices
+from raftd.client.brokers.result_links import AwaitedResults, Ending, prepare_notices
 from raftd.client.brokers.result_store import ResultStore
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
@@ -49,6 +50,7 @@ from raftd.client.brokers.support import (
 )
 from raftd.client.brokers.versions import check_imports
 from raftd.client.calls.arguments import traceback as format_traceback
+from raftd.client.calls.puts import PutOptions
 from raftd.client.errors import CONNECTION_ERRORS, NO_ROOM_ERRORS, describe_error
 
 with check_imports("dramatiq"):
@@ -81,6 +83,9 @@ def _convert_errors() -> Iterator[None]:
         yield
     except CONNECTION_ERRORS as error:
         raise ConnectionClosed(str(error)) from error
+
+
+_publish = _convert_errors()(publish)
 
 
 class _Attempt(TaskAttempt):
@@ -185,24 +190,15 @@ class RaftdBroker(Broker):
 
     def _put(self, message: Message, delay: int | None) -> int:
         """Put a message, and return the id of its job, or 0 if it is unknown."""
-        results = None
-        if (backend := self._find_result_backend(message)) is not None:
-            key = backend.build_message_key(message)
-            results = AwaitedResults(backend.url, backend.namespace, [key])
-        is_retry = bool(message.options.get("retries"))
-        client, tube, body = self.client, message.queue_name, message.encode()
-        options = self._find_job_options(message)
-        options.update(delay=max(delay or 0, 0) / 1000, ttr=TASK_TTR_S, key=str(uuid4()))
-
-        def put() -> int:
-            with _convert_errors(), mark_retry(is_retry), request_notices(client, results):
-                return publish(client, tube, body, **options) or 0
-
-        if is_retry or (batch := find_batch()) is None:
-            return put()
-        with request_notices(client, results):
-            batch.add(client, tube, body, put, **options)
-        return 0
+        client, body, options = self.client, message.encode(), self._prepare_put(message, delay)
+        build = partial(build_put, message.queue_name, body, options)
+        put = partial(_publish, client, build)
+        if options.is_retry:
+            rule_out_postponing()
+        elif (batch := find_batch()) is not None:
+            batch.add(client, build, put)
+            return 0
+        return put() or 0
 
     def _find_result_backend(self, message: Message) -> RaftdResultBackend | None:
         """Return the backend for the result of a message, or None unless raftd stores one."""
@@ -216,16 +212,24 @@ class RaftdBroker(Broker):
         actor = self.actors.get(message.actor_name)
         return ChainMap(message.options, actor.options if actor else {})
 
-    def _find_job_options(self, message: Message) -> dict[str, Any]:
-        """Return the arguments of a put that the options of a message or its actor specify."""
-        options = self._find_options(message)
+    def _prepare_put(self, message: Message, delay: int | None) -> PutOptions:
+        """Return the options of a message's job, which the message or its actor can specify."""
+        options, results = self._find_options(message), None
+        if (backend := self._find_result_backend(message)) is not None:
+            key = backend.build_message_key(message)
+            results = AwaitedResults(backend.url, backend.namespace, [key])
         group, limit_ms = options.get("broker_group"), options.get("broker_time_limit")
-        return {
-            "group": "" if group is None else group,
-            "priority": to_priority(options.get("broker_priority")),
-            "headers": options.get("broker_headers"),
-            "time_limit": None if limit_ms is None else limit_ms / 1000,
-        }
+        return PutOptions(
+            delay=max(delay or 0, 0) / 1000,
+            ttr=TASK_TTR_S,
+            priority=to_priority(options.get("broker_priority")),
+            key=str(uuid4()),
+            headers=options.get("broker_headers"),
+            time_limit=None if limit_ms is None else limit_ms / 1000,
+            group="" if group is None else group,
+            is_retry=bool(message.options.get("retries")),
+            notices=prepare_notices(self.client, results),
+        )
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> Consumer:
         return _Consumer(self, queue_name, prefetch, timeout / 1000)
@@ -322,7 +326,7 @@ class _Message(MessageProxy):
             is_permanent = has_failed and not self._is_send_error
             if is_temporary(error) and not is_permanent and not self.attempt.retry_id:
                 lacks_room = self.attempt.can_postpone and isinstance(error, NO_ROOM_ERRORS)
-                self.job._apply(to_failure(self.job.key, text, lacks_room), wait=False)
+                internal.apply(self.job, to_failure(self.job.key, text, lacks_room), wait=False)
             else:
                 self.job.bury(text, wait=False)
         elif has_failed:
@@ -423,7 +427,7 @@ class RaftdResultBackend(ResultBackend):
             raise ResultTimeout(message) if block else ResultMissing(message)
         return self.unwrap_result(self.encoder.decode(data))
 
-    def _store(self, message_key: str, result: Any, ttl: int) -> None:
+    def _store(self, message_key: str, result: object, ttl: int) -> None:
         client = shared_client(self.url)
         store = ResultStore(client, self.namespace)
         with _convert_errors(), record_errors(), name_action("store the result"):

@@ -20,13 +20,23 @@ from typing import Any, ClassVar, Protocol
 from uuid import uuid4
 from weakref import WeakSet
 
-from raftd.client import AsyncClient, AsyncJob, AsyncJobs, NotAuthorized, RaftdError, ResultGone
+from msgspec.structs import replace
+
+from raftd.client import (
+    AsyncClient,
+    AsyncJob,
+    AsyncJobs,
+    NotAuthorized,
+    RaftdError,
+    ResultGone,
+    internal,
+)
 from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.follow_ups import (
     TaskAttempt,
+    build_put,
     current_attempt,
     is_temporary,
-    mark_retry,
     name_action,
     persist_async,
     record_errors,
@@ -42,7 +52,7 @@ from raftd.client.brokers.reports import (
     describe_attempt,
     send_report,
 )
-from raftd.client.brokers.result_links import AwaitedResults, Ending, request_notices
+from raftd.client.brokers.result_links import AwaitedResults, Ending, prepare_notices
 from raftd.client.brokers.result_store import AsyncResultStore
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
@@ -53,6 +63,8 @@ from raftd.client.brokers.support import (
     to_failure,
 )
 from raftd.client.brokers.versions import check_imports
+from raftd.client.calls.base import T
+from raftd.client.calls.puts import PutOptions
 from raftd.client.errors import NO_ROOM_ERRORS
 
 with check_imports("taskiq"):
@@ -60,6 +72,7 @@ with check_imports("taskiq"):
         AckableMessage,
         AsyncBroker,
         AsyncResultBackend,
+        AsyncTaskiqDecoratedTask,
         AsyncTaskiqTask,
         BrokerMessage,
         TaskiqMessage,
@@ -87,7 +100,7 @@ _TIME_UNIT_S = 0.01
 _early_ack_warning = EarlyAckWarning("use the acknowledgement type when_saved")
 
 
-def _finish_later(call: Coroutine[Any, Any, None]) -> None:
+def _finish_later(call: Coroutine[object, None, None]) -> None:
     task = asyncio.create_task(call)
     _finishing.add(task)
     task.add_done_callback(_finishing.discard)
@@ -148,7 +161,7 @@ class _Attempt(TaskAttempt):
         self._running = running
         self._started_s, self._acknowledged_s = monotonic(), inf
         self._job = job
-        self._runner: asyncio.Task[Any] | None = None
+        self._runner: asyncio.Task[object] | None = None
         #: The reason why Taskiq skips the message, from the start until it has found the task.
         self.skip_reason = ""
         #: The id of the task, once its function is about to start.
@@ -222,7 +235,7 @@ class _Attempt(TaskAttempt):
         if 0 < duration_s <= monotonic() - self._acknowledged_s + _TIME_UNIT_S / 2:
             _early_ack_warning.check(self._client, self._job.tube)
 
-    def _runner_ended(self, runner: asyncio.Task[Any]) -> None:
+    def _runner_ended(self, runner: asyncio.Task[object]) -> None:
         """Finish the job of a task that has ended without an acknowledgement."""
         exception = asyncio.CancelledError() if runner.cancelled() else runner.exception()
         if self.is_interrupted_by(exception):
@@ -237,7 +250,7 @@ class _Attempt(TaskAttempt):
 
     async def _release(self) -> None:
         await self._running.fail_on_exit()
-        self._client._release_if_held(self._job._reservation)  # the client may stay open
+        internal.release_if_held(self._job)  # the client may stay open
 
     async def _finish(self, exception: BaseException | None) -> None:
         self.can_repeat = False
@@ -246,7 +259,9 @@ class _Attempt(TaskAttempt):
             text = report_unpublished(self._job.id, self.error)
             if is_temporary(self.error) and not self.retry_id:
                 lacks_room = self.can_postpone and isinstance(self.error, NO_ROOM_ERRORS)
-                await self._job._apply(to_failure(self._job.key, text, lacks_room), wait=False)
+                await internal.apply(
+                    self._job, to_failure(self._job.key, text, lacks_room), wait=False
+                )
             else:
                 await self._job.bury(text, wait=False)
         elif exception is not None and not self.retry_id:
@@ -310,7 +325,7 @@ class _Outcome(TaskiqMiddleware):
         return message
 
     def on_error(
-        self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException
+        self, message: TaskiqMessage, result: TaskiqResult[T], exception: BaseException
     ) -> None:
         if (attempt := _find_attempt()) is not None:
             if attempt.is_interrupted_by(exception):
@@ -320,7 +335,7 @@ class _Outcome(TaskiqMiddleware):
             if isinstance(exception, NoResultError):
                 attempt.error = None  # the function has handled the error
 
-    def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
+    def post_execute(self, message: TaskiqMessage, result: TaskiqResult[T]) -> None:
         if (attempt := _find_attempt()) is None:
             return
         attempt.check_acknowledgement(result.execution_time)
@@ -330,8 +345,8 @@ class _Outcome(TaskiqMiddleware):
         attempt.report()
 
 
-def _find_job_options(labels: dict[str, Any]) -> dict[str, Any]:
-    """Return the arguments of a put that labels specify. Taskiq converts most labels to text."""
+def _find_job_options(labels: dict[str, Any]) -> PutOptions:
+    """Return the options of a put that labels specify. Taskiq converts most labels to text."""
     options = {name: parse(labels[name]) for name, parse in _JOB_LABELS.items() if name in labels}
     options["delay"] = max(options.get("delay", 0), 0)
     headers = {
@@ -339,7 +354,7 @@ def _find_job_options(labels: dict[str, Any]) -> dict[str, Any]:
         for name, value in labels.items()
         if name.startswith(_HEADER_PREFIX)
     }
-    return {"priority": None, "ttr": TASK_TTR_S, "headers": headers, **options}
+    return PutOptions(**options, ttr=TASK_TTR_S, headers=headers, is_retry="_retries" in labels)
 
 
 class _Clients:
@@ -407,7 +422,7 @@ class RaftdBroker(AsyncBroker):
         finally:
             await self._clients.close()
 
-    def find_task(self, task_name: str) -> Any:
+    def find_task(self, task_name: str) -> AsyncTaskiqDecoratedTask | None:
         task = super().find_task(task_name)
         if (attempt := _find_attempt()) is not None and attempt.skip_reason:
             attempt.skip_reason = f"unknown task {task_name!r}" if task is None else ""
@@ -422,9 +437,11 @@ class RaftdBroker(AsyncBroker):
             results = AwaitedResults(
                 backend._url, backend._namespace, [f"result {message.task_id}"]
             )
-        put = partial(client.put, tube, message.message, key=str(uuid4()), **options)
-        with mark_retry("_retries" in message.labels), request_notices(client, results):
-            id = await persist_async(client, put)
+        options = replace(options, key=str(uuid4()), notices=prepare_notices(client, results))
+        if options.is_retry:
+            rule_out_postponing()
+        build = partial(build_put, tube, message.message, options)
+        id = await persist_async(client, lambda: internal.call_async(client, build()))
         rule_out_postponing()
         if (attempt := _find_attempt()) is not None and attempt.is_replaced_by(message):
             attempt.error = None  # the retry publishes all messages again
@@ -450,14 +467,17 @@ class RaftdBroker(AsyncBroker):
             await asyncio.sleep(REFUSED_RETRY_S)
 
 
-def _wait_at_node(wait_result: Any) -> Any:
+_WaitResult = Callable[..., Awaitable[TaskiqResult]]
+
+
+def _wait_at_node(wait_result: _WaitResult) -> _WaitResult:
     """Extend `wait_result`, so that it waits for a result at the node instead of sleeping.
 
     Taskiq has no hook for this: `is_ready`, which must not wait, calls the same backend method.
     """
 
     @wraps(wait_result)
-    async def wait(task: Any, *arguments: Any, **options: Any) -> Any:
+    async def wait(task: AsyncTaskiqTask, *arguments: Any, **options: Any) -> TaskiqResult:
         if isinstance(task.result_backend, RaftdResultBackend):
             return await task.result_backend._wait_result(task, *arguments, **options)
         return await wait_result(task, *arguments, **options)
@@ -490,7 +510,7 @@ class RaftdResultBackend(AsyncResultBackend):
     async def shutdown(self) -> None:
         await self._clients.close()
 
-    async def set_result(self, task_id: str, result: TaskiqResult[Any]) -> None:
+    async def set_result(self, task_id: str, result: TaskiqResult[T]) -> None:
         with record_errors(), name_action("store the result"):
             await self._set(f"result {task_id}", result.model_dump_json())
 
@@ -501,7 +521,7 @@ class RaftdResultBackend(AsyncResultBackend):
         except ResultGone:
             return True
 
-    async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[Any]:
+    async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[T]:
         """Return the result of a task. Raises ResultGetError if it is not stored.
 
         If the result was evicted, the cause of that error is ResultGone. If the task's job has
@@ -521,17 +541,21 @@ class RaftdResultBackend(AsyncResultBackend):
             result.log = None
         return result
 
-    async def set_progress(self, task_id: str, progress: TaskProgress[Any]) -> None:
+    async def set_progress(self, task_id: str, progress: TaskProgress[T]) -> None:
         with name_action("store the progress"):
             await self._set(f"progress {task_id}", progress.model_dump_json())
 
-    async def get_progress(self, task_id: str) -> TaskProgress[Any] | None:
+    async def get_progress(self, task_id: str) -> TaskProgress[T] | None:
         data = await (await self._open_store()).get(f"progress {task_id}")
         return None if data is None else TaskProgress.model_validate_json(data)
 
     async def _wait_result(
-        self, task: Any, check_interval: float = 0.2, timeout: float = -1, with_logs: bool = False
-    ) -> Any:
+        self,
+        task: AsyncTaskiqTask,
+        check_interval: float = 0.2,
+        timeout: float = -1,
+        with_logs: bool = False,
+    ) -> TaskiqResult:
         """Check a task as Taskiq's `wait_result` does, but end a pause when the result is stored.
 
         All pauses share one wait, because a cancelled wait still counts toward the node's limit.

@@ -232,6 +232,83 @@ def test_simulator_does_not_use_private_attributes_of_other_objects(module):
             assert owner in ("self", "cls", "Model", "copy"), f"{module} uses {ast.unparse(node)}"
 
 
+#: The lab's mutants break internals on purpose, and its checks inspect the core of each client.
+_MAY_USE_INTERNALS = "raftd.lab"
+#: Private names of kombu and asyncio that the client happens to have too.
+_NAMESAKES = {"self._lookup", "asyncio.Handle._run"}
+
+
+def find_package(module: str) -> str:
+    return ".".join(module.split(".")[:2])
+
+
+@cache
+def find_private_names(package: str) -> set[str]:
+    """Return the private attributes and methods that a package defines."""
+    names = set()
+    for module, path in MODULES.items():
+        for node in list_nodes(path) if is_in(module, package) else ():
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+                names.add(node.name)
+            elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+                names.add(node.id)
+            elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+                names |= {node.attr} if is_own(node) else set()
+    return {name for name in names if name.startswith("_") and not name.startswith("__")}
+
+
+@cache
+def find_imported_packages(package: str) -> set[str]:
+    paths = [path for module, path in MODULES.items() if is_in(module, package)]
+    names = {name for path in paths for name in find_imports(path) if name.startswith("raftd.")}
+    return set(map(find_package, names)) - {package}
+
+
+def is_own(node: ast.Attribute) -> bool:
+    return ast.unparse(node.value) in ("self", "cls", "super()")
+
+
+def list_attributes(module: str) -> list[ast.Attribute]:
+    return [node for node in list_nodes(MODULES[module]) if isinstance(node, ast.Attribute)]
+
+
+def test_packages_do_not_use_private_names_of_other_packages():
+    """Without types, a name counts as that of another package unless this package defines it too.
+
+    The client's names are common, so for them, that exception applies only to `self`.
+    """
+    found = set()
+    for module, path in MODULES.items():
+        package = find_package(module)
+        if package in ("raftd", _MAY_USE_INTERNALS):
+            continue
+        others = find_imported_packages(package)
+        foreign = set().union(*map(find_private_names, others)) - find_private_names(package)
+        client = find_private_names("raftd.client") | {"core"}
+        for node in list_attributes(module):
+            is_of_client = "raftd.client" in others and node.attr in client and not is_own(node)
+            if (is_of_client or node.attr in foreign) and ast.unparse(node) not in _NAMESAKES:
+                found.add(f"{module}: {ast.unparse(node)}")
+        for node in list_nodes(path):
+            if isinstance(node, ast.ImportFrom) and find_package(node.module) in others:
+                found |= {f"{module}: {item.name}" for item in node.names if item.name[0] == "_"}
+    assert not found, "use raftd/client/internal.py, or make the name public"
+
+
+def test_only_the_drivers_know_how_a_client_runs_its_core():
+    """The brokers are in the client's package, but use the same interface as other packages."""
+    drivers = find_private_names("raftd.client.drivers") - {"_client"} | {"core"}
+    found = set()
+    for module in MODULES:
+        if is_in(module, "raftd.client") and not is_in(module, "raftd.client.drivers"):
+            is_broker = is_in(module, "raftd.client.brokers")
+            for node in list_attributes(module):
+                is_internal = is_broker and node.attr in drivers and not is_own(node)
+                if is_internal or node.attr in ("_lock", "_mailbox", "_thread"):
+                    found.add(f"{module}: {ast.unparse(node)}")
+    assert not found
+
+
 def find_level_comparisons(path: Path) -> list[str]:
     """Return the comparisons of a state's feature level with a constant. Peers have their own."""
     found = []

@@ -19,7 +19,8 @@ Read the files in this order:
    `deferred.py` are generated from the first of these.
 2. `calls/`, `core/` and `drivers/`: the three layers below the API.
 3. `url.py`, `url_parameters.py`, `credentials.py`, `tls.py` and `retry.py`: connection settings.
-4. `admin_connection.py` and `brokers/`: support for the `raftd` command and for task frameworks.
+4. `internal.py`: everything beyond the API that the other packages of raftd may use.
+5. `admin_connection.py` and `brokers/`: support for the `raftd` command and for task frameworks.
 """
 
 from __future__ import annotations

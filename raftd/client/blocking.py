@@ -21,8 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from types import TracebackType
-from typing import NoReturn, Self, Unpack
+from typing import Self, Unpack
 
 from msgspec import UNSET
 
@@ -37,14 +36,12 @@ from raftd.client.calls.puts import KeyedOptions, PutOptions, Until
 from raftd.client.calls.tracing import ProcessSpan, may_trace, trace_put
 from raftd.client.calls.tubes import KickState, Policies
 from raftd.client.calls.workflows import Successor
-from raftd.client.core.connection import log
-from raftd.client.core.reservations import Reservation, lost_reservation
+from raftd.client.drivers.handles import JobHandle, SubscriptionHandle, raise_error
 from raftd.client.drivers.thread import ThreadDriver, ThreadSubscription
 from raftd.client.errors import (
     NO_ROOM_ERRORS,
     LostReservation,
     OutcomeUnknown,
-    Refused,
     Unreachable,
 )
 from raftd.client.results import (
@@ -52,14 +49,13 @@ from raftd.client.results import (
     GroupStats,
     JobInfo,
     JobResult,
-    JobView,
     ScheduleInfo,
     Stats,
     Step,
     UniquePutResult,
 )
 from raftd.client.retry import Duration
-from raftd.client.verdicts import Bury, Retry, Snooze
+from raftd.client.verdicts import VERDICTS
 from raftd.errors import RaftdError
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -70,12 +66,7 @@ from raftd.wire.policy_document import PolicyDocument, TubePolicy
 from raftd.wire.schedule_document import ScheduleDocument
 
 
-def _raise(error: Exception) -> NoReturn:
-    """Raise in an expression, so that no statement separates taking a job from returning it."""
-    raise error
-
-
-class Job(JobView):
+class Job(JobHandle["Client"]):
     """A reserved job.
 
     When used as a context manager, the job is deleted on success, marked as failed on an exception,
@@ -88,69 +79,6 @@ class Job(JobView):
 
     With `wait=False`, a method that finishes the job returns without waiting for the commit. The
     client retries until a node replies, and reports the result to `on_finished`."""
-
-    #: The spans of the open `with` blocks.
-    _spans: tuple[ProcessSpan, ...] = ()
-
-    def __init__(self, client: Client, reservation: Reservation) -> None:
-        super().__init__(reservation.job)
-        self._client = client
-        self._reservation = reservation
-        self._jobs = [reservation.key]  # the `jobs` field of its operations
-
-    @property
-    def lost(self) -> bool:
-        """Whether the reservation has expired. Another worker may have reserved the job."""
-        return self._reservation.lost
-
-    @property
-    def timed_out(self) -> bool:
-        """Whether the attempt has failed because of its time limit. The job is then also `lost`."""
-        return self._reservation.timed_out
-
-    @property
-    def cancelled(self) -> bool:
-        """Whether the job was cancelled. Unless you delete it, it ends as `cancelled`."""
-        return self._reservation.cancelled
-
-    @property
-    def expired(self) -> bool:
-        """Whether the time to live has elapsed. If the job has not started, release it."""
-        return self._client._has_expired(self._reservation)
-
-    @property
-    def is_held(self) -> bool:
-        """Whether the job is still reserved: neither finished nor lost."""
-        return self._client._is_held(self._reservation)
-
-    def on_lost(self, call: Callable[[], object]) -> None:
-        """Register a callback to run once if the reservation expires. It must not block."""
-        self._client._add_on_lost(self._reservation, call)
-
-    #: Former name.
-    when_lost = on_lost
-
-    def on_cancelled(self, call: Callable[[], object]) -> None:
-        """Register a callback to run once if the job is cancelled. It must not block."""
-        self._client._add_on_cancelled(self._reservation, call)
-
-    def start(self) -> None:
-        """Start the time limit of a job from `jobs(auto_start=False)`. This does not block."""
-        if self.time_limit is not None:
-            self._client._invoke(self._client.core.start, self._reservation)
-
-    def report_progress(self, fraction: float, text: str = "") -> None:
-        """Report the completed `fraction` of the work, from 0 to 1, and up to 200 characters.
-
-        This never blocks, and any thread can call it. The client sends the latest report about
-        once per second."""
-        self._reservation.progress = arguments.progress(fraction, text)
-
-    def on_finished(self, call: Callable[[RaftdError | None], object]) -> None:
-        """Register a callback for the outcome of a `wait=False` call: None or an exception.
-
-        The callback must not block. Without a callback, errors are logged."""
-        self._client._set_on_finished(self._reservation, call)
 
     def delete(
         self,
@@ -304,64 +232,33 @@ class Job(JobView):
             self._client._release_if_held(self._reservation)
             raise
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> bool:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
         try:
-            if self._spans:
-                span, self._spans = self._spans[-1], self._spans[:-1]
-                span.__exit__(kind, error, trace)
-            return self._conclude(error)
+            try:
+                if (operation := self._end_block(error)) is not None:
+                    self._apply(operation, wait=True)
+            except LostReservation as loss:
+                if self._must_raise(loss, error):
+                    raise
+            return isinstance(error, VERDICTS)
         except BaseException:  # the job is not renewed after its block, whatever has happened
             self._client._release_if_held(self._reservation)
             raise
 
-    def _conclude(self, error: BaseException | None) -> bool:
-        """Finish the job at the end of its block. Return whether `error` is handled."""
-        is_handled = error is not None and isinstance(error, Retry | Snooze | Bury)
-        # A node can reject the call that finishes the job, for example because of its result.
-        was_rejected = self._reservation.can_retry and isinstance(error, Refused)
-        try:
-            if not self.is_held and not was_rejected:
-                if self.lost:
-                    raise lost_reservation(self._reservation)
-            elif error is None and self._reservation.needs_successors:
-                self.fail(workflows.FAILED_STEP, default_backoff=True)
-            elif error is None:
-                self.delete()
-            elif self._client._is_failure(error, self.id):
-                self._apply(job_calls.conclude(self._reservation.job, error), wait=True)
-            else:  # the worker is stopping, so the job has not failed
-                self.snooze(0)
-        except LostReservation as loss:
-            if self.timed_out:
-                log.warning("%s", loss)  # the cluster has already recorded the failure
-            elif error is None or is_handled:
-                raise
-        return is_handled
 
-
-class Jobs:
+class Jobs(SubscriptionHandle["Client", ThreadSubscription]):
     """An iterator over a subscription's jobs, in order of arrival. Several consumers can share it.
 
     After `stop`, or when the object is no longer referenced, jobs that no consumer has received are
     released. If a consumer is interrupted or cancelled, they are released too, and the subscription
     pauses until a consumer asks for the next job."""
 
-    def __init__(self, client: Client, subscription: ThreadSubscription) -> None:
-        self._client = client
-        self._subscription = subscription
-        client._end_with(self, subscription)
-
     def get(self, timeout: Duration | None = None) -> Job:
         """Wait for the next job. Raises the built-in TimeoutError after `timeout` seconds.
 
         Raises Unreachable after `stop` or if the client is closed."""
         timeout_s = None if timeout is None else milliseconds("timeout", timeout) / 1000
-        return self._client._next(self._subscription, Job, timeout_s) or _raise(
+        return self._client._next(self._subscription, Job, timeout_s) or raise_error(
             Unreachable("the subscription has ended")
         )
 
@@ -369,57 +266,22 @@ class Jobs:
         """Return the next prefetched job, or None. Raises Unreachable if the client is closed."""
         return self._client._take(self._subscription, Job)
 
-    def on_arrival(self, call: Callable[[], object]) -> None:
-        """Invoke `call` now, whenever a job arrives, and when the subscription or the session ends.
-
-        Use it to wake an event loop that calls `get_nowait`. `call` must not block."""
-        self._client._set_on_arrival(self._subscription, call)
-
-    def set_prefetch(self, prefetch: int) -> None:
-        """Set the maximum number of jobs reserved at a time."""
-        prefetch = arguments.count("prefetch", prefetch)
-        self._client._invoke(self._client.core.set_prefetch, self._subscription, prefetch)
-
-    def set_concurrency(self, concurrency: int) -> None:
-        """Declare that only the oldest `concurrency` unfinished jobs are in progress.
-
-        Call this if your program queues jobs internally, because the client then cannot determine
-        how many jobs are running."""
-        concurrency = arguments.count("concurrency", concurrency)
-        self._client._invoke(self._client.core.set_concurrency, self._subscription, concurrency)
-
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Job:
         try:
-            return self._client._next(self._subscription, Job) or _raise(StopIteration())
+            return self._client._next(self._subscription, Job) or raise_error(StopIteration())
         except BaseException:  # the loop ends, but the traceback still refers to this object
             self._client._suspend(self._subscription)
             raise
 
-    def stop(self) -> None:
-        """End the subscription and wake any waiting consumers."""
-        try:
-            self._client._unsubscribe(self._subscription)
-        except BaseException:  # the caller was interrupted
-            self._client._unsubscribe(self._subscription)
-            raise
 
-
-class ParentJob:
+class ParentJob(children.ParentHandle["Client"]):
     """A parent job, as a context manager. Entering the block puts the job, and leaving closes it.
 
     If the block raises an exception, the parent is not closed: it never runs, and is removed after
     its timeout. Its children still run, unless you cancel the parent."""
-
-    #: The id of the parent job, or 0 before the block.
-    id = 0
-
-    def __init__(self, client: Client, opening: Call[int]) -> None:
-        self._client = client
-        self._opening = opening
-        self._pending = children.PendingChildren()
 
     def put(
         self,
@@ -438,8 +300,8 @@ class ParentJob:
         call = children.put(self._check(), tube, encoded, options)
         if wait:
             return self._client._call(call)
-        self._client._submit(call, self._pending.add(call, len(encoded)))
-        if self._pending.is_full:
+        self._client._submit(call, self._track(call, len(encoded)))
+        if self._is_full:
             self._wait_for_puts()
         return 0
 
@@ -471,27 +333,15 @@ class ParentJob:
         id = self._check()
         return self._client.parent(tube, body, json=json, timeout=timeout, parent=id, **options)
 
-    def _check(self) -> int:
-        """Return the id of the parent. Raises the error of a put with `wait=False`."""
-        self._pending.check()
-        if not self.id:
-            raise RuntimeError("the parent job does not exist until its `with` block is entered")
-        return self.id
-
     def _wait_for_puts(self) -> None:
-        while self._pending.puts:  # a flush can overtake the puts that a draining node rejects
+        while self._pending:  # a flush can overtake the puts that a draining node rejects
             self._client._call(job_calls.flush())
 
     def __enter__(self) -> Self:
         self.id = self._client._call(trace_put(self._opening))
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is None:
             self._wait_for_puts()
             self._client.close_parent(self._check())
@@ -796,14 +646,8 @@ class Client(ThreadDriver):
         If no job matches, raises NotFound, or LostReservation if `token` was given.
 
         With a token, `put` creates successors atomically, and their ids are returned."""
-        jobs, stored = arguments.job(id, token), arguments.result(result, json)
-        call: Call[list[int] | None]
-        if puts := workflows.to_puts(put):
-            call = trace_put(workflows.delete_and_put(jobs[0], puts, stored))
-        else:
-            problem = "" if token else "does not exist or is reserved by another client"
-            call = job_calls.change(o.Delete(jobs, stored), problem)
-        return self._call(call)
+        (job,), stored = arguments.job(id, token), arguments.result(result, json)
+        return self._call(workflows.delete(job, put, stored))
 
     @arguments.accepts_job
     def release(
@@ -1003,11 +847,11 @@ class Client(ThreadDriver):
         buried later. `origin` is the former name of `source_tube`."""
         selection = tube_calls.select_dead(tube, error, source_tube or origin)
         part = self._call(tube_calls.count_dead(selection, older, newer, 0))
-        count = part.found
-        while part.after is not None:
-            part = self._call(tube_calls.count_dead(part.selection, 0, None, part.after))
-            count += part.found
-        return count, part.selection
+        count = part.count
+        while not part.is_done:
+            part = self._call(tube_calls.count_dead(part.which, 0, None, part.after))
+            count += part.count
+        return count, part.which
 
     @arguments.accepts_which
     def replay(

@@ -22,8 +22,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from types import TracebackType
-from typing import NoReturn, Self, Unpack
+from typing import Self, Unpack
 
 from msgspec import UNSET
 from twisted.internet.defer import Deferred
@@ -39,14 +38,17 @@ from raftd.client.calls.puts import KeyedOptions, PutOptions, Until
 from raftd.client.calls.tracing import ProcessSpan, may_trace, trace_put
 from raftd.client.calls.tubes import KickState, Policies
 from raftd.client.calls.workflows import Successor
-from raftd.client.core.connection import log
-from raftd.client.core.reservations import Reservation, lost_reservation
-from raftd.client.drivers.twisted import TwistedDriver, TwistedSubscription, collect, start
+from raftd.client.drivers.handles import JobHandle, SubscriptionHandle, raise_error
+from raftd.client.drivers.twisted import (
+    TwistedDriver,
+    TwistedSubscription,
+    as_deferred,
+    as_deferred_list,
+)
 from raftd.client.errors import (
     NO_ROOM_ERRORS,
     LostReservation,
     OutcomeUnknown,
-    Refused,
     Unreachable,
 )
 from raftd.client.results import (
@@ -54,14 +56,13 @@ from raftd.client.results import (
     GroupStats,
     JobInfo,
     JobResult,
-    JobView,
     ScheduleInfo,
     Stats,
     Step,
     UniquePutResult,
 )
 from raftd.client.retry import Duration
-from raftd.client.verdicts import Bury, Retry, Snooze
+from raftd.client.verdicts import VERDICTS
 from raftd.errors import RaftdError
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -72,12 +73,7 @@ from raftd.wire.policy_document import PolicyDocument, TubePolicy
 from raftd.wire.schedule_document import ScheduleDocument
 
 
-def _raise(error: Exception) -> NoReturn:
-    """Raise in an expression, so that no statement separates taking a job from returning it."""
-    raise error
-
-
-class TwistedJob(JobView):
+class TwistedJob(JobHandle["TwistedClient"]):
     """A reserved job.
 
     When used as a context manager, the job is deleted on success, marked as failed on an exception,
@@ -90,69 +86,6 @@ class TwistedJob(JobView):
 
     With `wait=False`, a method that finishes the job returns without waiting for the commit. The
     client retries until a node replies, and reports the result to `on_finished`."""
-
-    #: The spans of the open `with` blocks.
-    _spans: tuple[ProcessSpan, ...] = ()
-
-    def __init__(self, client: TwistedClient, reservation: Reservation) -> None:
-        super().__init__(reservation.job)
-        self._client = client
-        self._reservation = reservation
-        self._jobs = [reservation.key]  # the `jobs` field of its operations
-
-    @property
-    def lost(self) -> bool:
-        """Whether the reservation has expired. Another worker may have reserved the job."""
-        return self._reservation.lost
-
-    @property
-    def timed_out(self) -> bool:
-        """Whether the attempt has failed because of its time limit. The job is then also `lost`."""
-        return self._reservation.timed_out
-
-    @property
-    def cancelled(self) -> bool:
-        """Whether the job was cancelled. Unless you delete it, it ends as `cancelled`."""
-        return self._reservation.cancelled
-
-    @property
-    def expired(self) -> bool:
-        """Whether the time to live has elapsed. If the job has not started, release it."""
-        return self._client._has_expired(self._reservation)
-
-    @property
-    def is_held(self) -> bool:
-        """Whether the job is still reserved: neither finished nor lost."""
-        return self._client._is_held(self._reservation)
-
-    def on_lost(self, call: Callable[[], object]) -> None:
-        """Register a callback to run once if the reservation expires. It must not block."""
-        self._client._add_on_lost(self._reservation, call)
-
-    #: Former name.
-    when_lost = on_lost
-
-    def on_cancelled(self, call: Callable[[], object]) -> None:
-        """Register a callback to run once if the job is cancelled. It must not block."""
-        self._client._add_on_cancelled(self._reservation, call)
-
-    def start(self) -> None:
-        """Start the time limit of a job from `jobs(auto_start=False)`. This does not block."""
-        if self.time_limit is not None:
-            self._client._invoke(self._client.core.start, self._reservation)
-
-    def report_progress(self, fraction: float, text: str = "") -> None:
-        """Report the completed `fraction` of the work, from 0 to 1, and up to 200 characters.
-
-        This never blocks, and any thread can call it. The client sends the latest report about
-        once per second."""
-        self._reservation.progress = arguments.progress(fraction, text)
-
-    def on_finished(self, call: Callable[[RaftdError | None], object]) -> None:
-        """Register a callback for the outcome of a `wait=False` call: None or an exception.
-
-        The callback must not block. Without a callback, errors are logged."""
-        self._client._set_on_finished(self._reservation, call)
 
     def delete(
         self,
@@ -183,25 +116,18 @@ class TwistedJob(JobView):
         call: Call[list[int] | None] = job_calls.change_reserved(reservation, delete, wait)
         return self._call(call)
 
-    def _finish_step(
-        self, puts: list[o.Put], result: bytes, wait: bool
-    ) -> Deferred[list[int] | None]:
-
-        async def run() -> list[int] | None:
-            reservation, room = self._reservation, workflows.RoomWait(self._reservation, puts)
-            while True:
-                call = trace_put(
-                    workflows.delete_and_put(self.key, puts, result, reservation, wait)
-                )
-                try:
-                    return await self._call(call)
-                except NO_ROOM_ERRORS as error:
-                    if (delay_s := room.find_delay_s(error, self._client._now_s)) is None:
-                        reservation.lacks_room = self._client.core.postpones_steps
-                        raise
-                await self._sleep(delay_s)
-
-        return start(run())
+    @as_deferred
+    async def _finish_step(self, puts: list[o.Put], result: bytes, wait: bool) -> list[int] | None:
+        reservation, room = self._reservation, workflows.RoomWait(self._reservation, puts)
+        while True:
+            call = trace_put(workflows.delete_and_put(self.key, puts, result, reservation, wait))
+            try:
+                return await self._call(call)
+            except NO_ROOM_ERRORS as error:
+                if (delay_s := room.find_delay_s(error, self._client._now_s)) is None:
+                    reservation.lacks_room = self._client.core.postpones_steps
+                    raise
+            await self._sleep(delay_s)
 
     def _sleep(self, seconds: float) -> Deferred[None]:
         return self._client._sleep(seconds)
@@ -223,21 +149,18 @@ class TwistedJob(JobView):
             call = children.put(self.parent, tube, body, options)
         return self._call(call)
 
-    def child_results(self) -> Deferred[list[JobResult]]:
+    @as_deferred
+    async def child_results(self) -> list[JobResult]:
         """Return the retained results of this job's children, in id order. Raises NotFound.
 
         A warning is logged if done children have no result, because their tube retains none."""
-
-        async def run() -> list[JobResult]:
-            results: list[JobResult] = []
-            after: int | None = 0
-            while after is not None:
-                page, after = await self._call(workflows.child_results(self.id, after))
-                results += page
-            workflows.warn_of_missing_results(self.id, self.children, len(results))
-            return results
-
-        return start(run())
+        results: list[JobResult] = []
+        after: int | None = 0
+        while after is not None:
+            page, after = await self._call(workflows.child_results(self.id, after))
+            results += page
+        workflows.warn_of_missing_results(self.id, self.children, len(results))
+        return results
 
     def release(
         self, delay: Duration = 0, priority: int | None = None, *, wait: bool = True
@@ -318,138 +241,63 @@ class TwistedJob(JobView):
             self._client._release_if_held(self._reservation)
             raise
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> bool:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
         try:
-            if self._spans:
-                span, self._spans = self._spans[-1], self._spans[:-1]
-                span.__exit__(kind, error, trace)
-            return await self._conclude(error)
+            try:
+                if (operation := self._end_block(error)) is not None:
+                    await self._apply(operation, wait=True)
+            except LostReservation as loss:
+                if self._must_raise(loss, error):
+                    raise
+            return isinstance(error, VERDICTS)
         except BaseException:  # the job is not renewed after its block, whatever has happened
             self._client._release_if_held(self._reservation)
             raise
 
-    def _conclude(self, error: BaseException | None) -> Deferred[bool]:
-        """Finish the job at the end of its block. Return whether `error` is handled."""
 
-        async def run() -> bool:
-            is_handled = error is not None and isinstance(error, Retry | Snooze | Bury)
-            # A node can reject the call that finishes the job, for example because of its result.
-            was_rejected = self._reservation.can_retry and isinstance(error, Refused)
-            try:
-                if not self.is_held and not was_rejected:
-                    if self.lost:
-                        raise lost_reservation(self._reservation)
-                elif error is None and self._reservation.needs_successors:
-                    await self.fail(workflows.FAILED_STEP, default_backoff=True)
-                elif error is None:
-                    await self.delete()
-                elif self._client._is_failure(error, self.id):
-                    await self._apply(job_calls.conclude(self._reservation.job, error), wait=True)
-                else:  # the worker is stopping, so the job has not failed
-                    await self.snooze(0)
-            except LostReservation as loss:
-                if self.timed_out:
-                    log.warning("%s", loss)  # the cluster has already recorded the failure
-                elif error is None or is_handled:
-                    raise
-            return is_handled
-
-        return start(run())
-
-
-class TwistedJobs:
+class TwistedJobs(SubscriptionHandle["TwistedClient", TwistedSubscription]):
     """An iterator over a subscription's jobs, in order of arrival. Several consumers can share it.
 
     After `stop`, or when the object is no longer referenced, jobs that no consumer has received are
     released. If a consumer is interrupted or cancelled, they are released too, and the subscription
     pauses until a consumer asks for the next job."""
 
-    def __init__(self, client: TwistedClient, subscription: TwistedSubscription) -> None:
-        self._client = client
-        self._subscription = subscription
-        client._end_with(self, subscription)
-
-    def get(self, timeout: Duration | None = None) -> Deferred[TwistedJob]:
+    @as_deferred
+    async def get(self, timeout: Duration | None = None) -> TwistedJob:
         """Wait for the next job. Raises the built-in TimeoutError after `timeout` seconds.
 
         Raises Unreachable after `stop` or if the client is closed."""
-
-        async def run() -> TwistedJob:
-            timeout_s = None if timeout is None else milliseconds("timeout", timeout) / 1000
-            return await self._client._next(self._subscription, TwistedJob, timeout_s) or _raise(
-                Unreachable("the subscription has ended")
-            )
-
-        return start(run())
+        timeout_s = None if timeout is None else milliseconds("timeout", timeout) / 1000
+        return await self._client._next(self._subscription, TwistedJob, timeout_s) or raise_error(
+            Unreachable("the subscription has ended")
+        )
 
     def get_nowait(self) -> TwistedJob | None:
         """Return the next prefetched job, or None. Raises Unreachable if the client is closed."""
         return self._client._take(self._subscription, TwistedJob)
 
-    def on_arrival(self, call: Callable[[], object]) -> None:
-        """Invoke `call` now, whenever a job arrives, and when the subscription or the session ends.
-
-        Use it to wake an event loop that calls `get_nowait`. `call` must not block."""
-        self._client._set_on_arrival(self._subscription, call)
-
-    def set_prefetch(self, prefetch: int) -> None:
-        """Set the maximum number of jobs reserved at a time."""
-        prefetch = arguments.count("prefetch", prefetch)
-        self._client._invoke(self._client.core.set_prefetch, self._subscription, prefetch)
-
-    def set_concurrency(self, concurrency: int) -> None:
-        """Declare that only the oldest `concurrency` unfinished jobs are in progress.
-
-        Call this if your program queues jobs internally, because the client then cannot determine
-        how many jobs are running."""
-        concurrency = arguments.count("concurrency", concurrency)
-        self._client._invoke(self._client.core.set_concurrency, self._subscription, concurrency)
-
     def __aiter__(self) -> Self:
         return self
 
-    def __anext__(self) -> Deferred[TwistedJob]:
-
-        async def run() -> TwistedJob:
-            try:
-                return await self._client._next(self._subscription, TwistedJob) or _raise(
-                    StopAsyncIteration()
-                )
-            except BaseException:  # the loop ends, but the traceback still refers to this object
-                self._client._suspend(self._subscription)
-                raise
-
-        return start(run())
-
-    def stop(self) -> None:
-        """End the subscription and wake any waiting consumers."""
+    @as_deferred
+    async def __anext__(self) -> TwistedJob:
         try:
-            self._client._unsubscribe(self._subscription)
-        except BaseException:  # the caller was interrupted
-            self._client._unsubscribe(self._subscription)
+            return await self._client._next(self._subscription, TwistedJob) or raise_error(
+                StopAsyncIteration()
+            )
+        except BaseException:  # the loop ends, but the traceback still refers to this object
+            self._client._suspend(self._subscription)
             raise
 
 
-class TwistedParentJob:
+class TwistedParentJob(children.ParentHandle["TwistedClient"]):
     """A parent job, as a context manager. Entering the block puts the job, and leaving closes it.
 
     If the block raises an exception, the parent is not closed: it never runs, and is removed after
     its timeout. Its children still run, unless you cancel the parent."""
 
-    #: The id of the parent job, or 0 before the block.
-    id = 0
-
-    def __init__(self, client: TwistedClient, opening: Call[int]) -> None:
-        self._client = client
-        self._opening = opening
-        self._pending = children.PendingChildren()
-
-    def put(
+    @as_deferred
+    async def put(
         self,
         tube: str,
         body: Body | None = None,
@@ -457,42 +305,35 @@ class TwistedParentJob:
         json: object = UNSET,
         wait: bool = True,
         **options: Unpack[KeyedOptions],
-    ) -> Deferred[int]:
+    ) -> int:
         """Put a child, and return its id. See the client's `put` for the arguments.
 
         With `wait=False`, return 0 without waiting for the commit. If such a put fails, later calls
         and the end of the block raise its error, and the parent is not closed."""
+        encoded = arguments.body("body", body, json)
+        call = children.put(self._check(), tube, encoded, options)
+        if wait:
+            return await self._client._call(call)
+        self._client._submit(call, self._track(call, len(encoded)))
+        if self._is_full:
+            await self._wait_for_puts()
+        return 0
 
-        async def run() -> int:
-            encoded = arguments.body("body", body, json)
-            call = children.put(self._check(), tube, encoded, options)
-            if wait:
-                return await self._client._call(call)
-            self._client._submit(call, self._pending.add(call, len(encoded)))
-            if self._pending.is_full:
-                await self._wait_for_puts()
-            return 0
-
-        return start(run())
-
-    def put_many(
+    @as_deferred
+    async def put_many(
         self,
         tube: str,
         bodies: Iterable[Body] | None = None,
         *,
         json: Iterable[object] | None = None,
         **options: Unpack[KeyedOptions],
-    ) -> Deferred[list[int]]:
+    ) -> list[int]:
         """Put any number of children, in batches of up to 1,000. Return their ids."""
-
-        async def run() -> list[int]:
-            ids: list[int] = []
-            encoded = arguments.bodies(bodies, json)
-            for call in children.put_in_batches(self._check(), tube, encoded, options):
-                ids += await self._client._call(call)
-            return ids
-
-        return start(run())
+        ids: list[int] = []
+        encoded = arguments.bodies(bodies, json)
+        for call in children.put_in_batches(self._check(), tube, encoded, options):
+            ids += await self._client._call(call)
+        return ids
 
     def parent(
         self,
@@ -507,31 +348,16 @@ class TwistedParentJob:
         id = self._check()
         return self._client.parent_job(tube, body, json=json, timeout=timeout, parent=id, **options)
 
-    def _check(self) -> int:
-        """Return the id of the parent. Raises the error of a put with `wait=False`."""
-        self._pending.check()
-        if not self.id:
-            raise RuntimeError("the parent job does not exist until its `with` block is entered")
-        return self.id
-
-    def _wait_for_puts(self) -> Deferred[None]:
-
-        async def run() -> None:
-            while self._pending.puts:  # a flush can overtake the puts that a draining node rejects
-                await self._client._call(job_calls.flush())
-
-        return start(run())
+    @as_deferred
+    async def _wait_for_puts(self) -> None:
+        while self._pending:  # a flush can overtake the puts that a draining node rejects
+            await self._client._call(job_calls.flush())
 
     async def __aenter__(self) -> Self:
         self.id = await self._client._call(trace_put(self._opening))
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is None:
             await self._wait_for_puts()
             await self._client.close_parent(self._check())
@@ -655,7 +481,8 @@ class TwistedClient(TwistedDriver):
         )
         return self._call(trace_put(put_calls.put_unique(tube, body, options)))
 
-    def put_many(
+    @as_deferred
+    async def put_many(
         self,
         tube: str,
         bodies: Iterable[Body] | None = None,
@@ -673,35 +500,27 @@ class TwistedClient(TwistedDriver):
         only_existing: bool = False,
         group: str = "",
         parent: int = 0,
-    ) -> Deferred[list[int]]:
+    ) -> list[int]:
         """Put up to 1,000 jobs atomically and return their ids. See `put` for the arguments.
 
         Copies count toward this limit. Raises Refused for more jobs; split them into several calls.
         """
-
-        async def run() -> list[int]:
-            encoded = list(arguments.bodies(bodies, json))
-            options = PutOptions(
-                delay=delay,
-                run_at=run_at,
-                ttr=ttr,
-                ttl=ttl,
-                priority=priority,
-                key=key,
-                headers=headers,
-                time_limit=time_limit,
-                copy_to=copy_to,
-                only_existing=only_existing,
-                group=group,
-                parent=parent,
-            )
-            return (
-                await self._call(trace_put(put_calls.put(tube, encoded, options)))
-                if encoded
-                else []
-            )
-
-        return start(run())
+        encoded = list(arguments.bodies(bodies, json))
+        options = PutOptions(
+            delay=delay,
+            run_at=run_at,
+            ttr=ttr,
+            ttl=ttl,
+            priority=priority,
+            key=key,
+            headers=headers,
+            time_limit=time_limit,
+            copy_to=copy_to,
+            only_existing=only_existing,
+            group=group,
+            parent=parent,
+        )
+        return await self._call(trace_put(put_calls.put(tube, encoded, options))) if encoded else []
 
     def parent_job(
         self,
@@ -741,28 +560,26 @@ class TwistedClient(TwistedDriver):
         """Let a parent job become ready when its children have ended. Raises NotFound."""
         return self._call(workflows.close_parent(id))
 
-    def child_results(self, id: int) -> Deferred[list[JobResult]]:
+    @as_deferred_list
+    async def child_results(self, id: int) -> AsyncIterator[JobResult]:
         """Return the retained results of a parent's children in id order, reading in steps.
 
         Call this before you delete the parent. Raises NotFound. A warning is logged if done
         children have no result, because their tube retains none."""
+        parent = await self._call(job_calls.peek(id))  # more children can end between the steps
+        found = 0
+        after: int | None = 0
+        while after is not None:
+            page, after = await self._call(workflows.child_results(id, after))
+            found += len(page)
+            for result in page:
+                yield result
+        workflows.warn_of_missing_results(id, parent.children if parent else None, found)
 
-        async def run() -> AsyncIterator[JobResult]:
-            parent = await self._call(job_calls.peek(id))  # more children can end between the steps
-            found = 0
-            after: int | None = 0
-            while after is not None:
-                page, after = await self._call(workflows.child_results(id, after))
-                found += len(page)
-                for result in page:
-                    yield result
-            workflows.warn_of_missing_results(id, parent.children if parent else None, found)
-
-        return collect(run())
-
-    def reserve(
+    @as_deferred
+    async def reserve(
         self, *tubes: str, timeout: Duration | None = None, takes_turns: bool = False
-    ) -> Deferred[TwistedJob | None]:
+    ) -> TwistedJob | None:
         """Reserve the ready job with the highest priority.
 
         Within a priority, the oldest job of the `tubes` comes first. With `takes_turns`, the tubes
@@ -770,46 +587,37 @@ class TwistedClient(TwistedDriver):
 
         If no job is ready, wait up to `timeout` seconds, or indefinitely if `timeout` is None.
         Return None if the timeout expires."""
+        reserve = partial(self.reserve_many, count=1, timeout=timeout, takes_turns=takes_turns)
+        # One expression, so that no interruption can separate the job from the caller.
+        return (*await reserve(*tubes), None)[0]
 
-        async def run() -> TwistedJob | None:
-            reserve = partial(self.reserve_many, count=1, timeout=timeout, takes_turns=takes_turns)
-            # One expression, so that no interruption can separate the job from the caller.
-            return (*await reserve(*tubes), None)[0]
-
-        return start(run())
-
-    def reserve_many(
+    @as_deferred
+    async def reserve_many(
         self, *tubes: str, count: int, timeout: Duration | None = None, takes_turns: bool = False
-    ) -> Deferred[list[TwistedJob]]:
+    ) -> list[TwistedJob]:
         """Reserve up to `count` ready jobs (at most 1,000), in the order of `reserve`.
 
         If no job is ready, wait up to `timeout` seconds for one. Fewer jobs are returned if
         their bodies exceed 1 MiB in total."""
-
-        async def run() -> list[TwistedJob]:
-            wanted = arguments.tubes(tubes)
-            max_jobs = arguments.count("count", count, job_calls.MAX_RESERVE_COUNT)
-            jobs: list[r.Job] = []
-            batch: list[r.Job] = []
-            step: Call[list[r.Job]] | None = job_calls.reserve(
-                wanted, max_jobs, timeout, takes_turns
-            )
+        wanted = arguments.tubes(tubes)
+        max_jobs = arguments.count("count", count, job_calls.MAX_RESERVE_COUNT)
+        jobs: list[r.Job] = []
+        batch: list[r.Job] = []
+        step: Call[list[r.Job]] | None = job_calls.reserve(wanted, max_jobs, timeout, takes_turns)
+        try:
             try:
-                try:
-                    while step is not None and (batch := await self._call(step)):
-                        jobs += batch
-                        step = job_calls.reserve_more(wanted, max_jobs, jobs, takes_turns)
-                except RaftdError:
-                    if not jobs:
-                        raise
-                # In Python 3.12, interrupting a traced comprehension skips the `except` clause.
-                return list(map(partial(TwistedJob, self), self._claim_reservations(jobs, wanted)))
-            except BaseException:
-                if batch or jobs:  # the caller was interrupted
-                    self._return_jobs(jobs + batch)
-                raise
-
-        return start(run())
+                while step is not None and (batch := await self._call(step)):
+                    jobs += batch
+                    step = job_calls.reserve_more(wanted, max_jobs, jobs, takes_turns)
+            except RaftdError:
+                if not jobs:
+                    raise
+            # In Python 3.12, interrupting a traced comprehension skips the `except` clause.
+            return list(map(partial(TwistedJob, self), self._claim_reservations(jobs, wanted)))
+        except BaseException:
+            if batch or jobs:  # the caller was interrupted
+                self._return_jobs(jobs + batch)
+            raise
 
     def jobs(
         self,
@@ -859,14 +667,8 @@ class TwistedClient(TwistedDriver):
         If no job matches, raises NotFound, or LostReservation if `token` was given.
 
         With a token, `put` creates successors atomically, and their ids are returned."""
-        jobs, stored = arguments.job(id, token), arguments.result(result, json)
-        call: Call[list[int] | None]
-        if puts := workflows.to_puts(put):
-            call = trace_put(workflows.delete_and_put(jobs[0], puts, stored))
-        else:
-            problem = "" if token else "does not exist or is reserved by another client"
-            call = job_calls.change(o.Delete(jobs, stored), problem)
-        return self._call(call)
+        (job,), stored = arguments.job(id, token), arguments.result(result, json)
+        return self._call(workflows.delete(job, put, stored))
 
     @arguments.accepts_job
     def release(
@@ -907,15 +709,12 @@ class TwistedClient(TwistedDriver):
         """Cancel the jobs that exist, in steps. Return their number. See `cancel`."""
         return self._count_changes(job_calls.cancel_many(ids))
 
-    def _count_changes(self, steps: list[Call[int]]) -> Deferred[int]:
-
-        async def run() -> int:
-            count = 0
-            for step in steps:
-                count += await self._call(step)
-            return count
-
-        return start(run())
+    @as_deferred
+    async def _count_changes(self, steps: list[Call[int]]) -> int:
+        count = 0
+        for step in steps:
+            count += await self._call(step)
+        return count
 
     def kick(self, tube: str, count: int = 1, state: KickState = "") -> Deferred[int]:
         """Make up to `count` jobs in the state `buried` or `delayed` ready. Return their number.
@@ -1003,16 +802,13 @@ class TwistedClient(TwistedDriver):
         """Return the statistics of a tube, or None if it does not exist."""
         return self._call(tube_calls.stats(tube))
 
-    def figures(self, *tubes: str) -> Deferred[dict[str, Figures]]:
+    @as_deferred
+    async def figures(self, *tubes: str) -> dict[str, Figures]:
         """Return the figures of the last four to five minutes for each readable tube in `tubes`."""
-
-        async def run() -> dict[str, Figures]:
-            found: dict[str, Figures] = {}
-            for call in tube_calls.figures(tubes):
-                found |= await self._call(call)
-            return found
-
-        return start(run())
+        found: dict[str, Figures] = {}
+        for call in tube_calls.figures(tubes):
+            found |= await self._call(call)
+        return found
 
     def errors(self, tube: str) -> Deferred[list[ErrorStats]]:
         """Return the kinds of errors in a tube in the last week, most recent failures first."""
@@ -1026,18 +822,15 @@ class TwistedClient(TwistedDriver):
         """Return statistics for all tubes in name order, starting after the name `after`."""
         return self._paginate(partial(tube_calls.tubes, only_declared), after)
 
-    def _paginate(
+    @as_deferred_list
+    async def _paginate(
         self, read: Callable[[Cursor], Call[Page[T, Cursor]]], after: Cursor
-    ) -> Deferred[list[T]]:
-
-        async def run() -> AsyncIterator[T]:
-            last: Cursor | None = after
-            while last is not None:
-                items, last = await self._call(read(last))
-                for item in items:
-                    yield item
-
-        return collect(run())
+    ) -> AsyncIterator[T]:
+        last: Cursor | None = after
+        while last is not None:
+            items, last = await self._call(read(last))
+            for item in items:
+                yield item
 
     def set_policy(
         self,
@@ -1067,7 +860,8 @@ class TwistedClient(TwistedDriver):
         """Return all policies, sorted by tube name."""
         return self._paginate(tube_calls.policies, "")
 
-    def count_dead(
+    @as_deferred
+    async def count_dead(
         self,
         tube: str,
         *,
@@ -1076,44 +870,37 @@ class TwistedClient(TwistedDriver):
         origin: str = "",
         older: Duration = 0,
         newer: Duration | None = None,
-    ) -> Deferred[tuple[int, Selection]]:
+    ) -> tuple[int, Selection]:
         """Count the buried jobs and dead letters in a tube.
 
         A job is counted only if its last error contains `error`, it came from `source_tube`, and it
         has been dead or buried for at least `older` and at most `newer` seconds. Return the count
         and a selection to pass to `replay`. The selection excludes jobs that are dead-lettered or
         buried later. `origin` is the former name of `source_tube`."""
-
-        async def run() -> tuple[int, Selection]:
-            selection = tube_calls.select_dead(tube, error, source_tube or origin)
-            part = await self._call(tube_calls.count_dead(selection, older, newer, 0))
-            count = part.found
-            while part.after is not None:
-                part = await self._call(tube_calls.count_dead(part.selection, 0, None, part.after))
-                count += part.found
-            return count, part.selection
-
-        return start(run())
+        selection = tube_calls.select_dead(tube, error, source_tube or origin)
+        part = await self._call(tube_calls.count_dead(selection, older, newer, 0))
+        count = part.count
+        while not part.is_done:
+            part = await self._call(tube_calls.count_dead(part.which, 0, None, part.after))
+            count += part.count
+        return count, part.which
 
     @arguments.accepts_which
-    def replay(
+    @as_deferred
+    async def replay(
         self, selection: Selection, action: Action = "move", to: str = ""
-    ) -> Deferred[tuple[int, int]]:
+    ) -> tuple[int, int]:
         """Move, kick or delete the jobs that `count_dead` selected.
 
         The `move` action sends each job to the tube `to`, which defaults to the job's source tube.
         Return the number of jobs processed and the number skipped, for example because the
         destination tube is full. The jobs are processed in steps. No job is processed twice."""
-
-        async def run() -> tuple[int, int]:
-            done = skipped = 0
-            after: int | None = 0
-            while after is not None:
-                step = await self.replay_step(selection, action, to, after)
-                done, skipped, after = done + step.done, skipped + step.skipped, step.after
-            return done, skipped
-
-        return start(run())
+        done = skipped = 0
+        after: int | None = 0
+        while after is not None:
+            step = await self.replay_step(selection, action, to, after)
+            done, skipped, after = done + step.done, skipped + step.skipped, step.after
+        return done, skipped
 
     @arguments.accepts_which
     def replay_step(
@@ -1128,20 +915,17 @@ class TwistedClient(TwistedDriver):
         Each job moves to the tube `to`, by default its source tube. Other jobs are skipped."""
         return self._count_changes(tube_calls.replay_jobs(jobs, to))
 
-    def clear(self, tube: str, state: QueuedState) -> Deferred[int]:
+    @as_deferred
+    async def clear(self, tube: str, state: QueuedState) -> int:
         """Delete all `ready`, `delayed` or `buried` jobs in a tube. Return the number deleted.
 
         The jobs are deleted in steps. Jobs added in the meantime may also be deleted."""
-
-        async def run() -> int:
-            done = 0
-            after: int | None = 0
-            while after is not None:
-                step = await self.clear_step(tube, state, after)
-                done, after = done + step.done, step.after
-            return done
-
-        return start(run())
+        done = 0
+        after: int | None = 0
+        while after is not None:
+            step = await self.clear_step(tube, state, after)
+            done, after = done + step.done, step.after
+        return done
 
     def clear_step(self, tube: str, state: QueuedState, after: int = 0) -> Deferred[Step]:
         """Run one step of `clear`, for jobs with ids greater than `after`."""
@@ -1171,41 +955,32 @@ class TwistedClient(TwistedDriver):
         """Put a schedule's job immediately, and return its id. Raises NotFound."""
         return self._call(schedule_calls.run(name))
 
-    def schedule(self, name: str) -> Deferred[ScheduleInfo | None]:
+    @as_deferred
+    async def schedule(self, name: str) -> ScheduleInfo | None:
         """Return a schedule and its state, or None if it does not exist."""
-
-        async def run() -> ScheduleInfo | None:
-            found, _ = await self._call(schedule_calls.schedules(name, ""))
-            return found[0] if found else None
-
-        return start(run())
+        found, _ = await self._call(schedule_calls.schedules(name, ""))
+        return found[0] if found else None
 
     def schedules(self) -> Deferred[list[ScheduleInfo]]:
         """Return all schedules in name order. Bodies are omitted, and `body_omitted` is True."""
         return self._paginate(partial(schedule_calls.schedules, ""), "")
 
-    def flush(self) -> Deferred[None]:
+    @as_deferred
+    async def flush(self) -> None:
         """Wait until all earlier calls have taken effect, including those with `wait=False`."""
+        if not self.last_error or self._has_outcomes():
+            await self._call(job_calls.flush())
 
-        async def run() -> None:
-            if not self.last_error or self._has_outcomes():
-                await self._call(job_calls.flush())
-
-        return start(run())
-
-    def detach(self) -> Deferred[None]:
+    @as_deferred
+    async def detach(self) -> None:
         """End the session, but keep its jobs reserved until their time to run expires.
 
         Other clients of the same user can finish the jobs with their tokens. Raises OutcomeUnknown
         if no node confirms the request, in which case the jobs may have been released."""
-
-        async def run() -> None:
-            if not isinstance(await self._end(keeps_jobs=True), r.Ended):
-                raise OutcomeUnknown(
-                    "the detach request was not acknowledged; the jobs may have been released"
-                )
-
-        return start(run())
+        if not isinstance(await self._end(keeps_jobs=True), r.Ended):
+            raise OutcomeUnknown(
+                "the detach request was not acknowledged; the jobs may have been released"
+            )
 
     #: Former name.
     leave = detach

@@ -7,7 +7,6 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.wire.client import BlockReason, WaitReason
 from raftd.wire.schedule_document import ScheduleState
@@ -293,16 +292,4 @@ class Step(NamedTuple):
 
     done: int
     skipped: int
-    after: int | None
-
-
-class CountStep(NamedTuple):
-    """Result of one counting step: the number of dead letters and buried jobs found.
-
-    Pass `selection` to the next step and to `replay`. `after` is the cursor for the next step, or
-    None after the last step.
-    """
-
-    found: int
-    selection: operations.Selection
     after: int | None

@@ -1,13 +1,17 @@
-"""Client-side TLS. The ssl module is imported only when TLS is used."""
+"""TLS for the clients: the files in a URL, and sockets for callers without an event loop.
+
+The ssl module is imported only when TLS is used, because its import is slow.
+"""
 
 from __future__ import annotations
 
 import os
 import socket
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
 from raftd.client.url_parameters import (
@@ -19,6 +23,9 @@ from raftd.client.url_parameters import (
 
 if TYPE_CHECKING:
     import ssl
+
+_A = TypeVar("_A")
+_R = TypeVar("_R")
 
 _FORWARD_BYTES = 64 << 10
 #: Seconds to wait for a TCP connection. The kernel accepts it even if the node is busy.
@@ -162,7 +169,7 @@ def _load_blocking_errors() -> tuple[type[OSError], ...]:
     return ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
-def _call_nonblocking(call: Any, argument: Any) -> Any:
+def _call_nonblocking(call: Callable[[_A], _R], argument: _A) -> _R:
     """Call a TLS socket method. Raises BlockingIOError if it would block."""
     try:
         return call(argument)
@@ -195,7 +202,7 @@ class SecureSocket:
 
     def send(self, data: bytes) -> int:
         """Send data and return the number of bytes sent. Raises BlockingIOError."""
-        return int(_call_nonblocking(self._socket.send, data))
+        return _call_nonblocking(self._socket.send, data)
 
     def recv(self, size: int) -> bytes:
         """Return all received data, or b"" at EOF. Raises BlockingIOError if none is ready."""

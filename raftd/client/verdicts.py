@@ -52,6 +52,9 @@ class DeadLetter(Bury):
     """A permanent failure that moves the job to the dead letter tube, if the policy has one."""
 
 
+#: The exceptions that finish a job and then count as handled.
+VERDICTS = (Snooze, Retry, Bury)
+
 # Tracebacks and pickles use the public names.
 for _kind in Snooze, Retry, Bury, DeadLetter:
     _kind.__module__ = "raftd.work"

@@ -17,7 +17,7 @@ from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
-from raftd.client import Client, Refused, TimedOut
+from raftd.client import Client, Refused, TimedOut, internal
 from raftd.client.brokers.follow_ups import mark_broker_puts
 from raftd.client.brokers.support import TASK_TTR_S
 from raftd.client.calls import arguments
@@ -88,7 +88,9 @@ class RaftdBackend(BaseTaskBackend):
         if problem := _find_queue_problem(task.queue_name):
             raise InvalidTask(problem)
 
-    def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
+    def enqueue(
+        self, task: Task, args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> TaskResult:
         """Put a task into its queue, now or when the transaction commits. Raises RaftdError."""
         self.validate_task(task)
         run_at = task.run_after and task.run_after.astimezone(UTC)  # naive without USE_TZ
@@ -131,7 +133,9 @@ class RaftdBackend(BaseTaskBackend):
             reason = "a successful task is kept only for the `retain_s` of its tube"
             if match and record is None:
                 ending = self._find_ending(int(match[1]))
-                reason = ending or reason + self.client._call(read_rights()).describe_limit()
+                reason = (
+                    ending or reason + internal.call(self.client, read_rights()).describe_limit()
+                )
             raise TaskResultDoesNotExist(
                 f"result {result_id!r:.80} does not exist; {reason} "
                 "(see `raftd docs django results`)"
@@ -156,7 +160,7 @@ class RaftdBackend(BaseTaskBackend):
         except (Refused, TimedOut):
             return None
 
-    def check(self, **kwargs: Any) -> Iterator[checks.CheckMessage]:
+    def check(self, **kwargs: object) -> Iterator[checks.CheckMessage]:
         """Check the settings, without the cluster and its credentials, which a build lacks."""
         setting = f"TASKS[{self.alias!r}]"
         try:

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import fields
-from typing import Any
+from typing import Any, Protocol
 
 from django.db import connections
 
 from raftd.django.api import TaskResult
 
 
-def find_transactions() -> list[Any]:
+class Transaction(Protocol):
+    """A database connection that is in an `atomic` block."""
+
+    def on_commit(self, call: Callable[[], None], /) -> None: ...
+
+
+def find_transactions() -> list[Transaction]:
     """Return the connections of this thread that are in an `atomic` block."""
     return [item for item in connections.all(initialized_only=True) if item.in_atomic_block]
 
 
-def call_after_commits(transactions: list[Any], call: Callable[[], None]) -> None:
+def call_after_commits(transactions: list[Transaction], call: Callable[[], None]) -> None:
     """Call a function when all `transactions` have committed. A rollback prevents the call."""
     remaining = len(transactions)
 

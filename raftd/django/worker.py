@@ -9,12 +9,11 @@ import time
 from contextvars import ContextVar
 from inspect import iscoroutinefunction
 from traceback import format_exception
-from typing import Any
 
 from asgiref.sync import async_to_sync
 from django.db import close_old_connections, reset_queries
 
-from raftd.client import Job, JobInfo, NotAuthorized
+from raftd.client import Job, JobInfo, NotAuthorized, internal
 from raftd.client.brokers.policy_reader import read_policy
 from raftd.client.calls.puts import mark_puts
 from raftd.django.api import Task, normalize_json, signals
@@ -58,7 +57,7 @@ def run_task(job: Job) -> bytes:
     task = record.call.load_task()
     if job.attempts:
         record.add_failures(_peek(job), job.attempts)
-    record.attempt_started(job._client.core._name, time.time())
+    record.attempt_started(internal.find_name(internal.find_client(job)), time.time())
     sender, started = type(task.get_backend()), record.to_result(job.id, task)
     signals.task_started.send_robust(sender, task_result=started)
 
@@ -89,7 +88,7 @@ def _needs_report(job: Job, error: BaseException) -> bool:
     """Return whether a failure is final, or is the first of a task whose attempts have no limit."""
     if isinstance(error, Bury):
         return True
-    policy = read_policy(job._client, job.tube)
+    policy = read_policy(internal.find_client(job), job.tube)
     if policy is None or policy.max_attempts is None:
         return job.attempts == 0
     return job.attempts + 1 >= policy.max_attempts
@@ -97,15 +96,15 @@ def _needs_report(job: Job, error: BaseException) -> bool:
 
 def _peek(job: Job) -> JobInfo | None:
     try:
-        return job._client.peek(job.id)
+        return internal.find_client(job).peek(job.id)
     except NotAuthorized:  # the task can run without its earlier errors
         return None
 
 
-def _call(task: Task, job: Job, args: list[Any], kwargs: dict[str, Any]) -> Any:
+def _call(task: Task, job: Job, args: list[object], kwargs: dict[str, object]) -> object:
     """Return the result of a task's function as a JSON value."""
 
-    async def call_until_stopped() -> Any:
+    async def call_until_stopped() -> object:
         runner, bridged = asyncio.current_task(), BridgedJob(job)
         assert runner is not None
         bridged.on_lost(runner.cancel)

@@ -7,6 +7,7 @@ from typing import Any
 from kombu.transport import virtual
 
 from raftd.client.brokers.put_batch import PutBatch
+from raftd.kombu.messages import Fields
 
 
 class PublishBatch(PutBatch):
@@ -23,7 +24,7 @@ class PublishBatch(PutBatch):
             self._channel = self._connection.default_channel
         return self._channel
 
-    def publish(self, message: dict[str, Any], **options: Any) -> None:
+    def publish(self, message: Fields, **options: Any) -> None:
         self.channel.basic_publish(message, batch=self, **options)
 
     def discard(self) -> None:

@@ -1,4 +1,8 @@
-"""The channel, which publishes and consumes messages, and declares queues."""
+"""The channel, which publishes and consumes messages, and declares queues.
+
+kombu's virtual channel polls its queues. This class replaces that with one subscription, and maps
+each acknowledgement or rejection of a message to a change of the message's job.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,9 @@ from kombu.exceptions import ChannelError
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.transport.virtual.base import queue_declare_ok_t
+from kombu.transport.virtual.exchange import ExchangeType
 from kombu.utils.json import loads
+from msgspec.structs import replace
 
 from raftd.client import (
     Client,
@@ -25,14 +31,22 @@ from raftd.client import (
     Jobs,
     NotAuthorized,
     Refused,
+    Stats,
     Unreachable,
+    internal,
 )
-from raftd.client.brokers.bounded_client import bound_outside_worker
-from raftd.client.brokers.follow_ups import current_attempt, mark_retry, persist, publish
+from raftd.client.brokers.follow_ups import (
+    build_put,
+    choose_timeout,
+    current_attempt,
+    persist,
+    publish,
+    rule_out_postponing,
+)
 from raftd.client.brokers.kombu_errors import as_operational_errors
 from raftd.client.brokers.put_batch import PutBatch, find_batch
 from raftd.client.brokers.reports import STARTED, AttemptReport, delete_reported
-from raftd.client.brokers.result_links import next_task, request_notices
+from raftd.client.brokers.result_links import next_task, prepare_notices
 from raftd.client.brokers.store_names import to_key_prefix
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
@@ -42,10 +56,14 @@ from raftd.client.brokers.support import (
     count_allowed_copies,
     event_exchanges,
 )
+from raftd.client.calls import tubes as tube_calls
+from raftd.client.calls.base import Call
 from raftd.client.calls.rights import ReadRights
+from raftd.client.internal import SessionKey
 from raftd.kombu.batch import PublishBatch
 from raftd.kombu.bindings import read_bindings, warn_of_hidden_bindings
 from raftd.kombu.messages import (
+    Fields,
     encode_message,
     find_job_options,
     is_event,
@@ -53,7 +71,7 @@ from raftd.kombu.messages import (
     move_options_to_headers,
 )
 from raftd.kombu.names import binding_prefix, binding_tube, to_private_name, to_tube
-from raftd.kombu.routes import Lifetime, Route, SessionKey
+from raftd.kombu.routes import Lifetime, Route
 
 log = logging.getLogger("raftd.kombu")
 
@@ -99,7 +117,7 @@ class Channel(virtual.Channel):
     #: Whether priority 0 runs first, as with Redis.
     reverse_priority = False
 
-    def __init__(self, connection: Any, **options: Any) -> None:
+    def __init__(self, connection: virtual.Transport, **options: Any) -> None:
         super().__init__(connection, **options)
         if self.queue_order_strategy not in _ORDER_STRATEGIES:
             raise ValueError(
@@ -128,13 +146,17 @@ class Channel(virtual.Channel):
     def _client(self) -> Client:
         return self._transport.raftd
 
-    def _bounded(self, timeout_s: float | None = None) -> Client:
-        """Return a client whose requests fail after `timeout_s` or the connection's timeout."""
+    def _find_timeout(self, timeout_s: float | None = None) -> float | None:
+        """Return `timeout_s` or the connection's timeout, or None for the client's timeout."""
         # If kombu reconnects to declare a queue, it then publishes on the old channel. After a
         # connection error, it repeats the publish on the new one.
         if (connection := self._transport.client) is None:
             raise Unreachable("the connection of this channel is closed")
-        return bound_outside_worker(self._client, timeout_s or connection.connect_timeout)
+        return choose_timeout(timeout_s or connection.connect_timeout)
+
+    def _read_stats(self, queue: str) -> Stats | None:
+        timeout_s = self._find_timeout()
+        return internal.call(self._client, tube_calls.stats(self.find_tube(queue)), timeout_s)
 
     def _own_name(self, queue: str) -> str:
         """Return the name under which the cluster stores a queue of this connection.
@@ -157,7 +179,7 @@ class Channel(virtual.Channel):
     @as_operational_errors()
     def basic_publish(
         self,
-        message: dict[str, Any],
+        message: Fields,
         exchange: str,
         routing_key: str,
         batch: PutBatch | None = None,
@@ -178,31 +200,40 @@ class Channel(virtual.Channel):
         ]
         level = self._get_message_priority(message)
         body = encode_message(message)
-        client = self._bounded(options.get("timeout"))
-        route = partial(self._route, client, exchange, routing_key, is_event(message))
+        timeout_s, client = self._find_timeout(options.get("timeout")), self._client
+        route = partial(self._route, timeout_s, exchange, routing_key, is_event(message))
         queues = persist(client, route) if exchange else self._lookup(exchange, routing_key)
         tubes = sorted({to_tube(queue or "") for queue in queues})
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
         job_options = find_job_options(message, level, self.reverse_priority)
-        job_options["only_existing"] = bool(exchange) or is_rpc_result(message, routing_key)
-        is_retry = "task" in message["headers"] and bool(message["headers"].get("retries"))
+        only_existing = bool(exchange) or is_rpc_result(message, routing_key)
+        is_retry = job_options.is_retry
 
         task_id, results = next_task.get() or (None, None)
         if len(tubes) > 1 or task_id != message["properties"].get("correlation_id"):
             results = None
 
-        def to_key(tube: str) -> str:
-            return prefix + blake2b(f"{key} {tube}".encode(), digest_size=16).hexdigest()
+        def prepare(tubes: list[str], suffix: str = "") -> Callable[[], Call[int]]:
+            tube, *copy_to = tubes
+            digest = blake2b(f"{key} {tube}{suffix}".encode(), digest_size=16).hexdigest()
+            options = replace(
+                job_options,
+                key=prefix + digest,
+                copy_to=copy_to,
+                only_existing=only_existing,
+                notices=prepare_notices(client, results, timeout_s),
+            )
+            build = partial(build_put, tube, body, options, needs_headers=False)
+            return lambda: internal.with_timeout(client, build(), timeout_s)
 
         @as_operational_errors()
         def put(tubes: list[str], suffix: str = "") -> int | None:
-            tube, *copy_to = tubes
-            put_key = to_key(tube + suffix)
-            with mark_retry(is_retry), request_notices(client, results):
-                id = publish(client, tube, body, copy_to=copy_to, key=put_key, **job_options)
+            if is_retry:
+                rule_out_postponing()
+            id = publish(client, prepare(tubes, suffix))
             if self._find_outdated(exchange):
                 # The put may have reached a restored cluster, which skipped the missing queues.
-                created = persist(client, partial(self._declare_again, client, exchange))
+                created = persist(client, partial(self._declare_again, timeout_s, exchange))
                 if id is None:
                     return put(tubes, suffix)
                 if skipped := [tube for tube in tubes if tube in created]:
@@ -211,9 +242,7 @@ class Channel(virtual.Channel):
 
         batch = find_batch() or batch  # a group that is sent within a batch flushes its own
         if batch is not None and len(tubes) == 1 and not is_retry:
-            repeat = partial(put, tubes)
-            with request_notices(client, results):
-                batch.add(client, tubes[0], body, repeat, key=to_key(tubes[0]), **job_options)
+            batch.add(client, prepare(tubes), partial(put, tubes))
             return
         for start in range(0, len(tubes), step):
             id = put(tubes[start : start + step])
@@ -221,11 +250,11 @@ class Channel(virtual.Channel):
                 attempt.retry_id = id
 
     def _route(
-        self, client: Client, exchange: str, routing_key: str, is_optional: bool
+        self, timeout_s: float | None, exchange: str, routing_key: str, is_optional: bool
     ) -> list[str | None]:
         """Return the queues that receive a message."""
         while True:
-            self._declare_again(client, exchange)
+            self._declare_again(timeout_s, exchange)
             queues = self._find_queues(exchange, routing_key, is_optional)
             if not self._find_outdated(exchange):  # the lookup can start a new session
                 return queues
@@ -254,12 +283,12 @@ class Channel(virtual.Channel):
     def _find_outdated(self, exchange: str) -> list[Route]:
         return self._transport.routes.find_outdated(exchange, self._client, self._transport.session)
 
-    def _declare_again(self, client: Client, exchange: str) -> set[str]:
+    def _declare_again(self, timeout_s: float | None, exchange: str) -> set[str]:
         """Declare the outdated tubes of an exchange, and return the tubes that were missing."""
         created = set()
         for route in self._find_outdated(exchange):
             session = self._transport.session
-            if self._declare(client, route.tube, route.lifetime):
+            if self._declare(timeout_s, route.tube, route.lifetime):
                 created.add(route.tube)
             route.sessions[self._client] = session
         return created
@@ -376,12 +405,12 @@ class Channel(virtual.Channel):
         self._is_refused = False
         self._transport.wake()
 
-    def _receive(self, job: Job) -> dict[str, Any] | None:
+    def _receive(self, job: Job) -> Fields | None:
         """Decode the message in a job. Bury the job if it is invalid."""
         tag = f"{job.id}.{job.token}"
         self._unfinished[tag] = job
         try:
-            message: dict[str, Any] = loads(job.body)
+            message: Fields = loads(job.body)
             properties = message["properties"]
             properties["delivery_tag"] = tag
             # Remove the idempotency key, or a republished message would be dropped.
@@ -395,13 +424,13 @@ class Channel(virtual.Channel):
         return message
 
     @as_operational_errors()
-    def _get(self, queue: str) -> dict[str, Any]:
+    def _get(self, queue: str) -> Fields:
         while (job := self._client.reserve(self.find_tube(queue), timeout=0)) is not None:
             if (message := self._receive(job)) is not None:
                 return message
         raise Empty
 
-    def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
+    def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> virtual.Message | None:
         message = super().basic_get(queue, no_ack, **options)
         if message is not None and no_ack:
             self.qos.ack(message.delivery_tag)
@@ -420,7 +449,7 @@ class Channel(virtual.Channel):
     def find_report(self, tag: str) -> AttemptReport | None:
         return self._reports.get(tag)
 
-    def finish(self, tag: str, method: Callable[..., None], *arguments: Any) -> None:
+    def finish(self, tag: str, method: Callable[..., None], *arguments: object) -> None:
         """Call `method`, such as `Job.delete`, on a message's job without waiting for a reply."""
         self._transport.check_process()
         if (job := self._unfinished.pop(tag, None)) is not None:
@@ -429,21 +458,23 @@ class Channel(virtual.Channel):
             if tag in self._earlier:
                 self._transport.wake()
 
-    def _restore(self, message: Any) -> None:
+    def _restore(self, message: virtual.Message) -> None:
         """Release a message's job when the channel is closed."""
         self.finish(message.delivery_tag, Job.release)
 
     # -- queues and bindings ------------------------------------------------------------------
 
-    def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
+    def prepare_queue_arguments(self, arguments: Fields, **options: Any) -> Fields:
         return to_rabbitmq_queue_arguments(arguments, **options)
 
     @as_operational_errors()
-    def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
+    def queue_declare(
+        self, queue: str = "", passive: bool = False, **options: Any
+    ) -> queue_declare_ok_t:
         if not passive:
             return persist(self._client, partial(super().queue_declare, queue, **options))
         # The base class would create the queue.
-        if (stats := self._bounded().stats(self.find_tube(queue))) is None:
+        if (stats := self._read_stats(queue)) is None:
             text = f"NOT_FOUND - no queue {queue!r}"
             raise ChannelError(text, (50, 10), "Channel.queue_declare", "404")
         return queue_declare_ok_t(queue, stats.ready, stats.watching)
@@ -461,8 +492,8 @@ class Channel(virtual.Channel):
             # Ignore the TTL: it includes the delay, so tasks with an ETA could expire early.
             lifetime, ttl_s = Lifetime(False, expires_s), None
         previous = self.connection.lifetimes.get(queue, Lifetime())
-        self.connection.lifetimes[queue] = lifetime  # `_tube` depends on it
-        is_new = self._declare(self._bounded(), self.find_tube(queue), lifetime, ttl_s)
+        self.connection.lifetimes[queue] = lifetime  # `find_tube` depends on it
+        is_new = self._declare(self._find_timeout(), self.find_tube(queue), lifetime, ttl_s)
         self.connection.lifetimes[queue] = lifetime._replace(session=self._transport.session)
         if is_new or previous.session != self._transport.session:
             self.state.queue_bindings_delete(queue)  # otherwise, kombu would not bind it again
@@ -470,14 +501,17 @@ class Channel(virtual.Channel):
             self._exclusive.add(queue)
 
     def _declare(
-        self, client: Client, tube: str, lifetime: Lifetime, ttl_s: float | None = None
+        self, timeout_s: float | None, tube: str, lifetime: Lifetime, ttl_s: float | None = None
     ) -> bool:
         """Declare a tube, and return whether it is new. An existing policy takes precedence."""
-        is_new = client.declare(tube, temporary=lifetime.is_temporary)
+        is_new = internal.call(
+            self._client, tube_calls.declare(tube, lifetime.is_temporary), timeout_s
+        )
         if is_new and (lifetime.expires_s or ttl_s):
             policy = {"expires_s": lifetime.expires_s or 1, "ttl_s": ttl_s}
             with suppress(Conflict):
-                client.set_policy(tube, policy, version=0)
+                call = tube_calls.set_policies({tube: policy}, {tube: 0})
+                internal.call(self._client, call, timeout_s)
         return is_new
 
     def _undeclare(self, tube: str) -> None:
@@ -497,7 +531,7 @@ class Channel(virtual.Channel):
         # Consumers do not renew a binding's lease, so the session must keep the binding alive.
         lifetime = Lifetime(True) if is_temporary else Lifetime(bool(expires_s), expires_s)
         tube = binding_tube(exchange, routing_key, self._own_name(queue))
-        persist(self._client, partial(self._declare, self._bounded(), tube, lifetime))
+        persist(self._client, partial(self._declare, self._find_timeout(), tube, lifetime))
         if not is_temporary:
             routes, kind = self._transport.routes, self.typeof(exchange).type
             if declared := self.connection.lifetimes.get(queue):
@@ -505,7 +539,7 @@ class Channel(virtual.Channel):
             lifetime = lifetime._replace(session=self._transport.session)
             routes.add(exchange, queue, tube, lifetime, self._client, kind)
 
-    def typeof(self, exchange: str, default: str = "direct") -> Any:
+    def typeof(self, exchange: str, default: str = "direct") -> ExchangeType:
         """Return the type of an exchange, which another connection may have declared."""
         if exchange and exchange not in self.state.exchanges:
             default = self._transport.routes.find_exchange_type(exchange) or default
@@ -520,7 +554,8 @@ class Channel(virtual.Channel):
         return table
 
     def _read_table(self, exchange: str) -> tuple[list[tuple[str, object, str]], ReadRights]:
-        bindings, rights = read_bindings(self._bounded(), exchange)
+        timeout_s = self._find_timeout()
+        bindings, rights = read_bindings(self._client, exchange, timeout_s)
         prepare = self.typeof(exchange).prepare_bind
         return [prepare(queue, exchange, key, {}) for key, queue in bindings], rights
 
@@ -551,7 +586,7 @@ class Channel(virtual.Channel):
 
     @as_operational_errors()
     def _size(self, queue: str) -> int:
-        stats = self._bounded().stats(self.find_tube(queue))
+        stats = self._read_stats(queue)
         return stats.ready if stats is not None else 0
 
     @as_operational_errors()

@@ -14,12 +14,10 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftd.client import Client
+from raftd.client.internal import SessionKey
 
 #: Maximum number of routes in a process, at about 1 KB each. The oldest exchange loses its first.
 _MAX_ROUTES = 10_000
-
-#: A value that differs for all sessions of all clients.
-SessionKey = tuple[bytes, int]
 
 
 class Lifetime(NamedTuple):

@@ -5,36 +5,47 @@ from __future__ import annotations
 import os
 import re
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import cycle
 from secrets import token_hex
 from time import monotonic
-from typing import Any
+from typing import Protocol
 
 from kombu.transport import virtual
 
-from raftd.client import (
-    Client,
-    Refused,
-)
+from raftd.client import Client, Refused, internal
 from raftd.client.brokers.follow_ups import persist
 from raftd.client.brokers.kombu_errors import as_operational_errors
-from raftd.client.brokers.support import (
-    acquire_client,
-    release_client,
-)
+from raftd.client.brokers.support import acquire_client, release_client
 from raftd.client.errors import CONNECTION_ERRORS
+from raftd.client.internal import SessionKey
 from raftd.client.url_parameters import without_secrets
 from raftd.kombu.channel import Channel
-from raftd.kombu.routes import Lifetime, Routes, SessionKey
+from raftd.kombu.routes import Lifetime, Routes
 
 #: Seconds after which the delivery of a backlog yields to the event loop.
 _DELIVERY_S = 0.01
 
 
-def _find_url(connection: Any) -> str:
+class _Address(Protocol):
+    """The parts of a URL in a `kombu.Connection`. `alt` lists the URLs for a failover."""
+
+    alt: Sequence[str]
+    transport_cls: str
+    hostname: str
+    port: int | None
+
+
+class _EventLoop(Protocol):
+    """kombu's event loop, which a Celery worker runs."""
+
+    def add_reader(self, reader: socket.socket, on_readable: Callable[[], None], /) -> None: ...
+    def remove_reader(self, reader: socket.socket, /) -> None: ...
+
+
+def _find_url(connection: _Address) -> str:
     """Return the current URL of a kombu connection. Raises ValueError.
 
     When kombu switches to an alternate URL, it splits that URL into scheme, host and port. URLs
@@ -85,7 +96,7 @@ class Transport(virtual.Transport):
         self.lifetimes: dict[str, Lifetime] = {}
         #: The part of a mailbox's name that is unique to this connection.
         self.owner = token_hex(4)
-        self._loop: Any = None
+        self._loop: _EventLoop | None = None
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._wakeup_writer.setblocking(False)
 
@@ -108,8 +119,7 @@ class Transport(virtual.Transport):
     @property
     def session(self) -> SessionKey:
         """The client's current session. A restored cluster can repeat the number of a session."""
-        core = self.raftd.core
-        return core.token, core.ended_sessions
+        return internal.find_session_key(self.raftd)
 
     @as_operational_errors()
     def _connect(self) -> Client:
@@ -161,7 +171,7 @@ class Transport(virtual.Transport):
             )
             self._wakeup_reader.recv(4096)
 
-    def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
+    def register_with_event_loop(self, connection: Transport, loop: _EventLoop) -> None:
         self._loop = loop
         loop.add_reader(self._wakeup_reader, self._readable)
 

@@ -26,6 +26,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from raftd.client import internal
 from raftd.client.blocking import Client
 from raftd.client.calls.rights import read_rights
 from raftd.client.errors import NotAuthorized
@@ -198,7 +199,7 @@ class BeanstalkdImport:
 
     def _finish_earlier_imports(self) -> None:
         """Delete the jobs that were stored before the source restarted, and their checkpoints."""
-        rights = self._client._call(read_rights())
+        rights = internal.call(self._client, read_rights())
         if gap := rights.find_gap(f"{CHECKPOINT_TUBE_PREFIX}{self._prefix};"):
             self._tally.warn(f"the jobs of an interrupted import can be duplicated: {gap}")
         for other in find_checkpoints(self._client, self._prefix, self._timeout_s):

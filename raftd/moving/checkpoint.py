@@ -13,9 +13,11 @@ from itertools import takewhile
 
 import msgspec
 
+from raftd.client import internal
 from raftd.client.blocking import Client, Job
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls import workflows
+from raftd.client.calls.base import check
 from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, TooLarge, TubeFull
 from raftd.client.results import JobInfo
 from raftd.errors import RaftdError
@@ -47,8 +49,7 @@ def to_put(job: JobLine) -> Put:
         time_limit=job.time_limit_s,
         group=job.group,
     )
-    put = put_calls.put(job.tube, [job.data], options).operation
-    assert isinstance(put, Put)
+    check(put := put_calls.to_put(job.tube, [job.data], options))
     return msgspec.structs.replace(put, is_buried=job.buried, is_follow_up=False)
 
 
@@ -143,9 +144,13 @@ class Checkpoint:
 
     def _replace(self, puts: list[Put]) -> None:
         assert self._job is not None
-        call = workflows.delete_and_put(self._job.key, puts, b"", self._job._reservation)
+        call = workflows.delete_and_put(
+            self._job.key, puts, b"", internal.find_reservation(self._job)
+        )
         try:
-            self._client._call(msgspec.structs.replace(call, reject=partial(_reject, puts[0].tube)))
+            internal.call(
+                self._client, msgspec.structs.replace(call, reject=partial(_reject, puts[0].tube))
+            )
         except LostReservation:
             raise RaftdError("the import has lost its checkpoint: its session has ended") from None
         self._job = None

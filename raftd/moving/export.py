@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
 
+from raftd.client import internal
 from raftd.client.blocking import Client
 from raftd.client.calls.rights import read_rights
 from raftd.client.results import JobInfo, Stats
@@ -27,7 +28,7 @@ def export_lines(
     Raises CommandRefused before the first line if a pattern matches no tube.
     """
     tubes = _select_tubes(client, patterns, tally)
-    if (rights := client._call(read_rights())).find_gap():
+    if (rights := internal.call(client, read_rights())).find_gap():
         tally.warn(
             f"the export omits the tubes that user {rights.user} may not read, also as the "
             "dead_letter of a policy"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import datetime
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Raw, Struct
@@ -103,7 +103,7 @@ def decode_line(text: str) -> TubeLine | JobLine:
     return job
 
 
-def _decode_value(name: str, raw: Raw) -> Any:
+def _decode_value(name: str, raw: Raw) -> object:
     if name == "json":  # decoding it could change its numbers
         return None if bytes(raw) == b"null" else bytes(raw).decode()
     return _DECODER.decode(raw)

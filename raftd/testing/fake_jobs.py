@@ -12,14 +12,13 @@ from raftd.client.asynchronous import AsyncJob
 from raftd.client.blocking import Job
 from raftd.client.calls import arguments
 from raftd.client.calls.arguments import Body
-from raftd.client.calls.base import Call
+from raftd.client.calls.base import Call, T
 from raftd.client.calls.puts import PRIORITY, TTR_S
 from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.errors import Refused
 from raftd.client.results import HasBody, JobResult
 from raftd.client.retry import Duration
 from raftd.client.verdicts import is_failure
-from raftd.errors import RaftdError
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.work.outcome import OutcomeName
@@ -55,14 +54,14 @@ def _describe_put(put: o.Put) -> FakePut:
 
 
 class _RecordingClient:
-    """The client of a single job. It stores the operation that finishes the job."""
+    """The stand-in for the client of one job. It stores the operation that finishes the job."""
 
     def __init__(self) -> None:
         self.operation: o.Operation | None = None
         self.siblings: list[FakePut] = []
         self.child_results: list[JobResult] = []
 
-    def apply(self, call: Call[Any]) -> Any:
+    def apply(self, call: Call[object]) -> object:
         """Record a call, and return its result."""
         if callable(call.operation):  # the only read of a job
             return self.child_results, None
@@ -85,41 +84,22 @@ class _RecordingClient:
         call.parse(r.InsertedMany(ids[0], len(ids), False))  # this ends its span
         return None if call.is_background else ids
 
-    def _is_held(self, reservation: Reservation) -> bool:
-        return self.operation is None and not reservation.lost
-
-    def _has_expired(self, reservation: Reservation) -> bool:
-        return False
+    def _post(self, step: Callable[[], object]) -> None:
+        step()
 
     def _is_failure(self, error: BaseException, id: int) -> bool:
         return is_failure(error)
 
     def _release_if_held(self, reservation: Reservation) -> None:
-        if self._is_held(reservation):
+        if self.operation is None and not reservation.lost:
             self.operation = o.Release([reservation.key])
-
-    def _add_on_lost(self, reservation: Reservation, call: Callable[[], object]) -> None:
-        reservation.on_lost += (call,)
-        if reservation.lost:
-            reservation.report_loss(0)
-
-    def _add_on_cancelled(self, reservation: Reservation, call: Callable[[], object]) -> None:
-        reservation.on_cancelled += (call,)
-        if reservation.cancelled:
-            reservation.report_cancel()
-
-    def _set_on_finished(
-        self, reservation: Reservation, call: Callable[[RaftdError | None], object]
-    ) -> None:
-        reservation.on_finished = call
-        if reservation.has_result:
-            call(None)
 
 
 class _Fake:
     """The members that both kinds of jobs add."""
 
     def __init__(self, job: r.Job, child_results: Iterable[JobResult] = ()) -> None:
+        self._record = job
         self._recorder = _RecordingClient()
         self._recorder.child_results += child_results
         self._reservation = Reservation(job, (job.id, job.token), None, 0)
@@ -160,6 +140,14 @@ class _Fake:
         """The fraction and the text of the last progress report, or None."""
         return self._reservation.progress
 
+    @property
+    def is_held(self) -> bool:
+        return self._recorder.operation is None and not self._reservation.lost
+
+    @property
+    def expired(self) -> bool:
+        return False
+
     def start(self) -> None:
         """Do nothing, because only `time_out` ends the time limit of this job."""
 
@@ -176,15 +164,15 @@ class _Fake:
 class FakeJob(_Fake, Job):
     """A `Job` that records how it was finished. Create it with `make_job`."""
 
-    def _call(self, call: Call[Any]) -> Any:
-        return self._recorder.apply(call)
+    def _call(self, call: Call[T]) -> T:
+        return cast(T, self._recorder.apply(call))
 
 
 class FakeAsyncJob(_Fake, AsyncJob):
     """An `AsyncJob` with the members of `FakeJob`. Create it with `make_async_job`."""
 
-    async def _call(self, call: Call[Any]) -> Any:
-        return self._recorder.apply(call)
+    async def _call(self, call: Call[T]) -> T:
+        return cast(T, self._recorder.apply(call))
 
 
 def make_job(
@@ -234,4 +222,4 @@ def make_job(
 def make_async_job(body: Body | None = None, **options: Any) -> FakeAsyncJob:
     """Return a job for an `async def` function. The arguments are those of `make_job`."""
     job = make_job(body, **options)
-    return FakeAsyncJob(job._reservation.job, job._recorder.child_results)
+    return FakeAsyncJob(job._record, job._recorder.child_results)

@@ -9,13 +9,14 @@ from typing import Any, cast
 
 import msgspec
 
+from raftd.client import internal
 from raftd.client.blocking import Client, Job
 from raftd.client.calls.base import Call, T
-from raftd.client.verdicts import Bury, Retry, Snooze
+from raftd.client.verdicts import VERDICTS
 from raftd.errors import RaftdError
 from raftd.testing.fake_jobs import OUTCOMES
 from raftd.work.bridge import BridgedJob
-from raftd.work.options import is_async
+from raftd.work.options import JobFunction, is_async
 from raftd.work.outcome import Attempt, OutcomeName
 from raftd.work.reserving.burst import Burst
 
@@ -78,7 +79,7 @@ def run_jobs(
     return asyncio.run(runs)
 
 
-def _run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def _run_blocking(coroutine: Coroutine[object, None, T]) -> T:
     """Run a coroutine that uses the blocking client, and therefore needs no event loop."""
     try:
         coroutine.send(None)
@@ -98,12 +99,12 @@ async def run_async_jobs(
             if job.id in runs:
                 burst.set_aside(job)  # closing the client releases it
             else:
-                observed = _ObservedJob(client, job._reservation)
+                observed = _ObservedJob(client, internal.find_reservation(job))
                 runs[job.id] = await _run_job(observed, handler, raise_errors)
     return list(runs.values())
 
 
-async def _run_job(job: _ObservedJob, handler: Callable[[Any], Any], raise_errors: bool) -> JobRun:
+async def _run_job(job: _ObservedJob, handler: JobFunction, raise_errors: bool) -> JobRun:
     attempt = Attempt(job)
     if is_async(handler):
         await _call_in_task(attempt, handler, _ObservedAsyncJob(job))
@@ -113,7 +114,7 @@ async def _run_job(job: _ObservedJob, handler: Callable[[Any], Any], raise_error
     attempt.log_outcome(_commit(attempt), with_traceback=False)
     error = attempt.error
     is_stopped = isinstance(error, asyncio.CancelledError) and (job.lost or job.cancelled)
-    is_expected = is_stopped or isinstance(error, Retry | Snooze | Bury)
+    is_expected = is_stopped or isinstance(error, VERDICTS)
     # Exceptions such as KeyboardInterrupt and those of `pytest.fail` always end the test.
     is_tolerated = not raise_errors and isinstance(error, Exception | SystemExit)
     if error is not None and not (is_expected or is_tolerated):
@@ -124,7 +125,7 @@ async def _run_job(job: _ObservedJob, handler: Callable[[Any], Any], raise_error
     return JobRun(job.id, outcome or attempt.outcome.name, attempt.value, error)
 
 
-async def _call_in_task(attempt: Attempt, handler: Callable[[Any], Any], job: BridgedJob) -> None:
+async def _call_in_task(attempt: Attempt, handler: JobFunction, job: BridgedJob) -> None:
     """Run `handler` in its own task, so that a cancellation that it causes spares the caller."""
     try:
         await asyncio.create_task(attempt.call_async(handler, job, Attempt.interrupt))

@@ -108,7 +108,7 @@ class LocalNode:
     """
 
     #: Function that starts the process. Tests replace it.
-    start: Callable[..., Any] = subprocess.Popen
+    start: Callable[..., subprocess.Popen[bytes]] = subprocess.Popen
 
     def __init__(self, config: Path, node: int, log: Path, *options: str, **popen: Any) -> None:
         self.node = node

@@ -1,4 +1,8 @@
-"""The job that an `async def` function receives from the blocking client."""
+"""The job that an `async def` function receives from the blocking client.
+
+A worker uses the blocking client even for such functions, because its thread keeps the jobs
+reserved while a function blocks the event loop.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +11,14 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
+from raftd.client import internal
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.client.blocking import Job
-from raftd.client.calls.base import Call
+from raftd.client.calls.base import Call, T
 from raftd.client.core.reservations import notify
 from raftd.errors import RaftdError
-
-T = TypeVar("T")
 
 
 class BridgedJob(AsyncJob):
@@ -23,7 +26,9 @@ class BridgedJob(AsyncJob):
 
     def __init__(self, job: Job) -> None:
         # The clients differ only in the methods below.
-        super().__init__(cast(AsyncClient, job._client), job._reservation)
+        super().__init__(
+            cast(AsyncClient, internal.find_client(job)), internal.find_reservation(job)
+        )
         self._job = job
         self._notify = partial(_notify_in_loop, asyncio.get_running_loop())
         # The callbacks of an event run in one step of the loop, as with an AsyncClient.
@@ -53,19 +58,17 @@ class BridgedJob(AsyncJob):
         await asyncio.sleep(seconds)
 
     async def _call(self, call: Call[T]) -> T:
-        client = self._job._client
+        client = internal.find_client(self._job)
         if call.is_background:
-            return client._call(call)
+            return internal.call(client, call)
         reply: Future[object] = Future()
         reply.set_running_or_notify_cancel()  # so that it receives a late reply as well
-        client._submit(call, done := reply.set_result)
+        internal.submit(client, call, done := reply.set_result)
         try:
             return call.parse(await asyncio.wrap_future(reply))
         except asyncio.CancelledError:
-            reply.add_done_callback(
-                lambda _: client._invoke(client._discard_reply, call, reply.result())
-            )
-            client._invoke(client.core.cancel_call, done)
+            reply.add_done_callback(lambda _: internal.discard_reply(client, call, reply.result()))
+            internal.cancel(client, done)
             call.interrupted()
             raise
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
-from raftd.client import Client
+from raftd.client import Client, internal
 from raftd.common.exit_signals import STOP_SIGNALS
 from raftd.system import IS_LINUX
 from raftd.system.processes import signal_at_death_of_parent
@@ -64,8 +64,8 @@ class ChildProcess:
 
     def send_heartbeats(self, client: Client) -> NoReturn:
         while True:
-            with client._lock:  # a job's callback that blocks the client also freezes the process
-                self.heartbeat.beat()
+            # A job's callback that blocks the client must also stop the heartbeats.
+            internal.run_in_core(client, lambda core, now_s: self.heartbeat.beat())
             time.sleep(_BEAT_INTERVAL_S)
 
     def _serve_supervisor(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from raftd.client import Client, Job, PolicyDocument
+from raftd.client import Client, Job, PolicyDocument, internal
 from raftd.client.brokers.policy_reader import find_unreadable, request_policy
 from raftd.work.control import ControlLoop
 from raftd.work.options import log
@@ -34,7 +34,8 @@ class FailureLog:
         """Log the jobs that have used their last attempt, or suggest a limit for their tube."""
         for job in self._pending.pop(tube):
             count = job.attempts + 1
-            if job._reservation.lacks_room and (policy is None or policy.max_attempts != 1):
+            lacks_room = internal.find_reservation(job).lacks_room
+            if lacks_room and (policy is None or policy.max_attempts != 1):
                 continue  # the job is only postponed
             if policy is None:
                 if tube in find_unreadable(self._client):

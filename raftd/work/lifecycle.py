@@ -1,4 +1,8 @@
-"""The states of a worker's attempts, from the arrival of a job until its outcome is logged."""
+"""The states of a worker's attempts, from the arrival of a job until its outcome is logged.
+
+A runner reports an attempt when its function ends, and the control thread when it abandons the
+function or the worker stops. Both go through `Lifecycle`, which lets only one of them succeed.
+"""
 
 from __future__ import annotations
 
@@ -85,8 +89,8 @@ class Lifecycle:
         """Return an attempt for the next job of the source, or None. Raises RaftdError."""
         if (job := self.source.take(wait)) is None:
             return None
-        job._reservation.has_slot = True
         attempt = Attempt(job, on_limit=self._heartbeat.record_call)
+        attempt.reservation.has_slot = True
         self._heartbeat.record_call(attempt)
         self._phases[attempt] = Phase.WAITING
         return attempt
@@ -123,7 +127,7 @@ class Lifecycle:
     def _report(self, attempt: Attempt) -> None:
         """Send the outcome, and free the slot. The next job does not wait for the commit."""
         self._heartbeat.remove_call(attempt)
-        attempt.job._reservation.has_slot = False
+        attempt.reservation.has_slot = False
         self.source.check_memory()
         self._send(attempt)
         if self.control.events.qsize() < _MAX_UNLOGGED:
@@ -134,7 +138,7 @@ class Lifecycle:
     def _send(self, attempt: Attempt) -> None:
         on_reply = partial(self.control.post, self._outcome_reported, attempt)
         if (is_held := attempt.job.is_held) and not attempt.rejections:
-            attempt.job._reservation.repeats_delete = True
+            attempt.reservation.repeats_delete = True
             attempt.job.on_finished(on_reply)  # it also receives the replies to repeated deletes
         try:
             attempt.report(wait=False)
@@ -152,7 +156,7 @@ class Lifecycle:
             if attempt.log_outcome(problem, self.options.log_tracebacks):
                 self._failures.add(attempt.job)
             self.source.job_ended(attempt)
-            if (reservation := attempt.job._reservation).repeats_delete:
+            if (reservation := attempt.reservation).repeats_delete:
                 reservation.on_finished = None  # a reference cycle would keep the body in memory
 
     def log_unfinished(self, has_session_ended: bool) -> None:

@@ -1,4 +1,8 @@
-"""Call a function for a job, and report the outcome to the cluster and to the log."""
+"""One attempt: the call of a function for a job, and the outcome that follows from it.
+
+`Attempt.conclude` decides whether the job is done, failed, snoozed or buried. `Attempt.report`
+sends that decision to the cluster, and `Attempt.log_outcome` logs it after the commit.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,11 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from contextlib import contextmanager, suppress
 from math import inf
 from random import SystemRandom
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 
+from raftd.client import internal
 from raftd.client.asynchronous import AsyncJob
 from raftd.client.blocking import Job
 from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt
@@ -86,13 +91,14 @@ class Attempt:
 
     def __init__(self, job: Job, on_limit: Callable[[Attempt], None] = lambda _: None) -> None:
         self.job = job
+        self.reservation = internal.find_reservation(job)
         self._on_limit = on_limit
         #: The function's return value, or its exception.
         self.value: object = None
         self.error: BaseException | None = None
         self.outcome = AttemptOutcome("failed")
         #: The task of an `async def` function, while that function runs.
-        self.task: asyncio.Task[Any] | None = None
+        self.task: asyncio.Task[object] | None = None
         #: The thread of an ordinary function.
         self.thread: threading.Thread | None = None
         self._began_s: float | None = None
@@ -201,13 +207,13 @@ class Attempt:
             self._time_limit_exceeded()
         elif not has_returned:
             self.outcome = AttemptOutcome("failed", _HUNG_LOOP, retry_delay_s, unless_backoff=True)
-        elif self.error is None and job._reservation.needs_successors and job.is_held:
+        elif self.error is None and self.reservation.needs_successors and job.is_held:
             self.outcome = AttemptOutcome("failed", FAILED_STEP, retry_delay_s, unless_backoff=True)
         else:
             self.outcome = _determine_outcome(self.error, retry_delay_s)
             if self.value is not None:
                 self._encode_result()
-        if job._reservation.lacks_room and self.outcome.name == "failed" and not job.timed_out:
+        if self.reservation.lacks_room and self.outcome.name == "failed" and not job.timed_out:
             self.outcome = msgspec.structs.replace(self.outcome, name="postponed")
 
     def _time_limit_exceeded(self) -> None:
@@ -229,7 +235,7 @@ class Attempt:
         """Report the outcome, unless the function has finished the job. Raises RaftdError."""
         job, outcome = self.job, self.outcome
         if job.lost:
-            raise lost_reservation(job._reservation)
+            raise lost_reservation(self.reservation)
         if not job.is_held:
             return
         match outcome.name:

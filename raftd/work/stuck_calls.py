@@ -9,7 +9,6 @@ from collections.abc import Callable
 from itertools import takewhile
 from traceback import StackSummary, walk_stack
 from types import FrameType
-from typing import Any
 
 from raftd.work.options import log
 from raftd.work.outcome import Attempt
@@ -21,7 +20,7 @@ MAX_ABANDONED = 16
 STUCK_STATUS = 75
 RESTART_ADVICE = f"exiting with status {STUCK_STATUS} to be restarted"
 
-_Runner = threading.Thread | asyncio.Task[Any]
+_Runner = threading.Thread | asyncio.Task[object]
 
 
 class AbandonedCalls:
@@ -55,10 +54,10 @@ def list_frames(runner: _Runner) -> list[FrameType]:
         innermost = sys._current_frames().get(runner.ident or 0)
         return [frame for frame, _ in walk_stack(innermost)] if innermost else []
     frames: list[FrameType] = []
-    coroutine: Any = runner.get_coro()
+    coroutine: object = runner.get_coro()
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         frames.insert(0, frame)
-        coroutine = coroutine.cr_await
+        coroutine = getattr(coroutine, "cr_await", None)
     return frames
 
 

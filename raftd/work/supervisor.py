@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import Any
+from types import FrameType
 
 from raftd.common.exit_signals import STOP_SIGNALS
 from raftd.system.cgroups import read_cgroup_limits
@@ -104,7 +104,7 @@ class Processes:
         self._options = options
         self._is_single = count == 1
         self._signals: SimpleQueue[int] = SimpleQueue()
-        self._former_handlers: dict[int, Any] = {}
+        self._former_handlers: dict[int, Callable[[int, FrameType | None], object] | int] = {}
         self._running: dict[int, _Child] = {}  # by process id
         self._stop_count = 0
         self._grace_end_s = inf

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 from math import inf
 
-from raftd.client import Client
-from raftd.errors import RaftdError
+from raftd.client import Client, internal
 from raftd.work.control import CHECK_INTERVAL_S, ControlLoop, start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.lifecycle import Lifecycle, Phase
@@ -41,7 +40,7 @@ class JobWorker:
             options.url, name=options.name, timeout=REPORT_TIMEOUT_S, silence_limit=inf
         )
         if loop is not None:  # like an AsyncClient, the loop calls the core without a thread switch
-            self.client._mailbox.main_ident = None
+            internal.trust_main_thread(self.client)
         self._lifecycle = lifecycle = Lifecycle(self.client, options, heartbeat, control)
         self._tasks = TaskRunner(lifecycle, functions, loop) if loop else None
         self._threads = ThreadRunner(lifecycle, functions, self._tasks)
@@ -121,14 +120,14 @@ class JobWorker:
     def _close(self) -> None:
         """End the session, which releases the unfinished jobs, and log them."""
         self._lifecycle.source.close()
-        replies: list[object] = []
+        replies: list[bool] = []
         # Post the reply, so that the outcomes that precede it are logged first.
-        start_daemon(lambda: self._control.post(replies.append, self.client._end(keeps_jobs=False)))
+        start_daemon(lambda: self._control.post(replies.append, internal.close(self.client)))
         if self._lifecycle.is_drained and not self._has_failed:
             # The client still has to commit the calls that functions have made with `wait=False`.
             self._control.run_until(lambda: replies or self._signals)
         self._control.run_until(lambda: replies, self._exit_step_s)
-        has_ended = bool(replies) and not isinstance(replies[0], RaftdError | None)
+        has_ended = any(replies)
         self._lifecycle.log_unfinished(has_ended)
-        if not has_ended and not self._lifecycle and self.client._has_outcomes():
+        if not has_ended and not self._lifecycle and internal.has_unconfirmed_outcomes(self.client):
             log.warning("could not finish all jobs at exit, so they may run again")

@@ -112,36 +112,28 @@ def generate_twisted(source: str) -> str:
     methods = [
         node
         for node in ast.walk(ast.parse(source))
-        if isinstance(node, ast.AsyncFunctionDef) and node.name not in COROUTINES
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name not in COROUTINES
     ]
     for method in sorted(methods, key=lambda node: -node.lineno):
-        lines[method.lineno - 1 : method.end_lineno] = [_with_deferred(method, lines)]
-    # Methods that only return the iterator of another method now return its Deferred.
-    pattern = r"(?m)^(    (?:def .*)?\) -> )AsyncIterator\[(\w+)\]"
-    return re.sub(pattern, r"\1Deferred[list[\2]]", "".join(lines))
+        span = slice(method.lineno - 1, method.end_lineno)
+        lines[span] = [_with_deferred(method, "".join(lines[span]))]
+    return "".join(lines)
 
 
-def _with_deferred(method: ast.AsyncFunctionDef, lines: list[str]) -> str:
-    """Return a method that returns a Deferred instead of a coroutine."""
-    has_docstring = ast.get_docstring(method) is not None
-    first = method.body[has_docstring]
-    head = "".join(lines[method.lineno - 1 : method.body[0].lineno - 1])
-    docstring = "".join(lines[method.body[0].lineno - 1 : first.lineno - 1])
-    body = "".join(lines[first.lineno - 1 : method.end_lineno])
+def _with_deferred(method: ast.FunctionDef | ast.AsyncFunctionDef, text: str) -> str:
+    """Return the text of a method that returns a Deferred instead of a coroutine or an iterator."""
     result = ast.unparse(method.returns)
     is_iterator = result.startswith("AsyncIterator[")
-    returned = result.replace("AsyncIterator", "list") if is_iterator else result
-    head = head.replace("async def", "def").replace(f"-> {result}:", f"-> Deferred[{returned}]:")
-    awaits = {node for node in ast.walk(method) if isinstance(node, ast.Await)}
-    if awaits and awaits == _find_results(method):
-        body = body.replace("return await ", "return ").replace("await ", "return ")
-        return head + docstring + body
-    body = "".join(f"    {line}" if line.strip() else line for line in body.splitlines(True))
-    start = "collect" if is_iterator else "start"
-    return (
-        f"{head}{docstring}\n        async def run() -> {result}:\n{body}\n"
-        f"        return {start}(run())\n"
-    )
+    if isinstance(method, ast.AsyncFunctionDef):
+        awaits = {node for node in ast.walk(method) if isinstance(node, ast.Await)}
+        if awaits != _find_results(method):
+            return f"    @{'as_deferred_list' if is_iterator else 'as_deferred'}\n{text}"
+    elif not is_iterator:
+        return text
+    # The method only passes on the result of another method, which is now a Deferred.
+    returned = result.replace("AsyncIterator", "list")
+    text = text.replace("async def", "def").replace(f"-> {result}:", f"-> Deferred[{returned}]:")
+    return text.replace("return await ", "return ").replace("await ", "return ")
 
 
 def _find_results(method: ast.AsyncFunctionDef) -> set[ast.AST | None]:
@@ -176,7 +168,7 @@ def generate() -> dict[Path, str]:
     source = SOURCE.read_text()
     twisted = (
         "from twisted.internet.defer import Deferred\n"
-        "from raftd.client.drivers.twisted import collect, start\n"
+        "from raftd.client.drivers.twisted import as_deferred, as_deferred_list\n"
     )
     return {
         DIRECTORY / "blocking.py": finish(generate_blocking(source), BLOCKING),

@@ -16,6 +16,7 @@ from msgspec import inspect as types
 
 from raftd import config
 from raftd.cli.main import main
+from raftd.client.results import JobView
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.web.metrics import NodeCollector
 from tests.paths import ROOT
@@ -329,10 +330,10 @@ def _describe_class(name: str, cls: type, blocking: type | None) -> Iterator[str
     if is_exception:
         yield f"Subclass of {' and '.join(f'`{base.__name__}`' for base in cls.__bases__)}."
     yield from _prose(cls.__doc__)
-    if name == "Job":  # its base class holds the attributes and describes them
-        attributes = re.findall(r"self\.([a-z]\w*) =", inspect.getsource(cls.__base__))
+    if name == "Job":  # a base class holds the attributes and describes them
+        attributes = re.findall(r"self\.([a-z]\w*) =", inspect.getsource(JobView))
         yield f"Attributes: {', '.join(f'`{attribute}`' for attribute in attributes)}."
-        yield from list(_prose(cls.__base__.__doc__))[1:]
+        yield from list(_prose(JobView.__doc__))[1:]
     if fields := list(_list_fields(cls)):
         yield _table(("field", "type", "default"), fields)
     if blocking is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 from uuid import uuid4
@@ -11,7 +12,6 @@ import pytest
 
 from raftd.client import AsyncClient, Refused, TooLarge
 from raftd.client.brokers import result_store as store_module
-from raftd.client.brokers.bounded_client import BoundedClient
 from raftd.client.brokers.result_store import AsyncResultStore, ResultStore
 from raftd.client.calls import values as value_calls
 from raftd.client.core.core import Core
@@ -158,8 +158,16 @@ def test_asyncio_store_has_the_same_values(node_url, store, name):
     asyncio.run(run())
 
 
-def test_bounded_view_has_the_state_of_its_client(raftd):
-    view = BoundedClient(raftd, 1)
-    with raftd._lock:  # the I/O thread changes some attributes
-        hidden = {name for name, own in vars(raftd).items() if getattr(view, name) is not own}
-    assert hidden <= {"_socket"}  # the view leaves all I/O to the client
+def test_main_thread_does_not_run_the_core(raftd, name):
+    """Celery's soft time limit raises its exception in the main thread, at any instruction."""
+    store, threads, queue_call = ResultStore(raftd, name), set(), raftd._queue_call
+
+    def record_thread(call, done):
+        threads.add(threading.current_thread())
+        queue_call(call, done)
+
+    with patch.object(raftd, "_queue_call", record_thread):
+        store.links.set("a", ["b"])
+        store.set("b", b"1", None)
+        assert store.wait("a", 0.1) is None
+    assert threads == {raftd._thread}

@@ -17,7 +17,6 @@ from math import ceil
 from typing import NamedTuple
 
 from raftd.client import AsyncClient, Client
-from raftd.client.drivers.base import Driver
 from raftd.client.drivers.mailbox import Mailbox
 from raftd.lab.sim.cluster import SimCluster
 from raftd.lab.sim.environment.scheduler import US
@@ -117,7 +116,7 @@ class SimClient(Client):
     """The blocking client without its thread."""
 
     def __init__(self, world, node=None):
-        Driver.__init__(self, world.url)
+        super().__init__(world.url)
         self._world, self._new_queue = world, partial(_Queue, world)
         self._lock, self._consumers, self._thread = threading.RLock(), set(), None
         self._mailbox = Mailbox(self._lock, lambda: None)
@@ -125,6 +124,9 @@ class SimClient(Client):
         self.core.connected(self._now_s)
         self._tick()
         world.run_until(lambda: self.core.is_attached)
+
+    def _start(self):
+        pass
 
     @property
     def _now_s(self):

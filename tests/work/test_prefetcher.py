@@ -24,14 +24,14 @@ class Worker(Peer):
     def __init__(self, level=8, policy_reply=NO_POLICY):
         super().__init__()
         self.attach(level=level)
-        self.policy_reply, self.policy_reads, self._now_s = policy_reply, 0, self.now_s
+        self.policy_reply, self.policy_reads = policy_reply, 0
         self.subscription = Subscription(["t"], 1, lambda: None)
         self.core.subscribe(self.subscription, self.now_s)
         self.reply(self.sent()[0].id, r.Subscribed())
-        self.prefetcher = Prefetcher(self, self.subscription)
+        self.prefetcher = Prefetcher(self, self.subscription, self.now_s)
 
-    def _invoke(self, method):
-        method(self.now_s)
+    def _invoke(self, method, *arguments):
+        method(*arguments, self.now_s)
 
     def _submit(self, call, done):
         self.policy_reads += 1

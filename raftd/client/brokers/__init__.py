@@ -1,9 +1,15 @@
 """Code that the brokers for Celery, Dramatiq and Taskiq share.
 
 Each broker maps a queue to a tube and a message to a job, and deletes the job when the task is
-acknowledged. Read `support.py` for the common helpers, then `follow_ups.py`, which keeps a task's
-job if a message that the task published was not stored. `reports.py` tells the cluster how a task
-has ended. The result backends are built on `result_store.py` and `result_links.py`. `batches.py`
-lets several calls share a round trip, and `put_batch.py` the messages of a group. `kombu_errors.py`
-has the errors that Celery receives in an outage.
+acknowledged. This package uses the clients only through their public methods and
+`raftd/client/internal.py`.
+
+- `support.py`: limits, priorities and the clients that connections share.
+- `follow_ups.py`: publishing, and keeping a task's job if one of its messages was not stored.
+- `put_batch.py`: the messages of a group. `batches.py`: other calls that share a round trip.
+- `reports.py`: telling the cluster how a task has ended.
+- `result_store.py`, `result_links.py` and `store_names.py`: the base of the result backends.
+- `policy_reader.py` and `early_acks.py`: the policies of a worker's tubes, and a related warning.
+- `kombu_errors.py`, `kombu_plugin.py` and `versions.py`: the errors of an outage, the URL schemes,
+  and the tested versions of the frameworks.
 """

@@ -16,11 +16,16 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from math import inf
 from random import SystemRandom
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from raftd.client.brokers.support import celery_worker_created
+from msgspec.structs import replace
+
+from raftd.client import internal
+from raftd.client.brokers.support import celery_worker_created, celery_worker_started
 from raftd.client.calls import puts as put_calls
-from raftd.client.calls.base import T
+from raftd.client.calls.base import Call, T
+from raftd.client.calls.puts import PutOptions
+from raftd.client.calls.tracing import trace_put
 from raftd.client.calls.workflows import ROOM_RETRY, ROOM_TIMEOUT_S
 from raftd.client.drivers.base import Driver
 from raftd.client.errors import (
@@ -32,6 +37,7 @@ from raftd.client.errors import (
     RaftdError,
     describe_error,
 )
+from raftd.schema import operations
 
 if TYPE_CHECKING:
     from raftd.client import Client
@@ -88,16 +94,10 @@ def mark_broker_puts() -> Iterator[None]:
         put_calls.may_overfill.reset(previous)
 
 
-@contextmanager
-def mark_retry(is_retry: bool) -> Iterator[None]:
-    """Set whether the puts in the block retry a failed task."""
-    if is_retry:
-        rule_out_postponing()
-    previous = put_calls.is_retry.set(is_retry)
-    try:
-        yield
-    finally:
-        put_calls.is_retry.reset(previous)
+def choose_timeout(timeout_s: float | None) -> float | None:
+    """Return `timeout_s` for a producer, and None in a worker, which gains nothing by failing."""
+    is_worker = celery_worker_started.is_set() or current_attempt.get() is not None
+    return None if is_worker else timeout_s
 
 
 def is_temporary(error: BaseException) -> bool:
@@ -151,7 +151,7 @@ class _Backoff:
     def wait_s(self, error: RaftdError) -> float:
         """Return the delay before the next try. Raises `error` if there is no next try."""
         attempt = current_attempt.get()
-        if attempt is None or not attempt.waits_after(error) or self._client.core.is_closed:
+        if attempt is None or not attempt.waits_after(error) or internal.is_closed(self._client):
             raise error
         if isinstance(error, NO_ROOM_ERRORS) and attempt.can_repeat:
             now_s = time.monotonic()
@@ -189,16 +189,25 @@ async def persist_async(client: Driver, call: Callable[[], Awaitable[T]]) -> T:
                 await asyncio.sleep(backoff.wait_s(error))
 
 
-def publish(client: Client, tube: str, body: bytes, **options: Any) -> int | None:
-    """Put a message with `persist`, and return the id of its job if that is known.
+def build_put(tube: str, body: bytes, options: PutOptions, needs_headers: bool = True) -> Call[int]:
+    """Return the put of a message. Unless it `needs_headers`, an old cluster receives none."""
+    call = trace_put(put_calls.put_one(tube, body, options))
+    put = call.fallback or call.operation
+    if not needs_headers and isinstance(put, operations.Put) and put.headers:
+        return replace(call, fallback=replace(put, headers=()), is_checked=True)
+    return call
 
-    `options` must include `key`, `ttr` and `priority`.
+
+def publish(client: Client, build: Callable[[], Call[int]]) -> int | None:
+    """Send the put that `build` returns with `persist`, and return its job's id if that is known.
+
+    The put must have an idempotency key. It is built for each try, which has its own span.
     """
 
     def put() -> int | None:
         # An earlier try may have put the job, or the tubes for `only_existing` may be gone.
         with suppress(KeyReused, NotFound):
-            return client.put(tube, body, **options)
+            return internal.call(client, build())
         return None
 
     id = persist(client, put)

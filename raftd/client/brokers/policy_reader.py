@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from raftd.client import internal
 from raftd.client.calls import tubes as tube_calls
-from raftd.client.core.core import Core
 from raftd.client.drivers.base import Driver
 from raftd.client.errors import NotAuthorized, RaftdError
 from raftd.wire.policy_document import PolicyDocument, TubePolicy
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from raftd.client import Client
 
 #: The tubes that each client does not read again, because the node logs each rejected request.
-_unreadable: WeakKeyDictionary[Core, set[str]] = WeakKeyDictionary()
+_unreadable: WeakKeyDictionary[Driver, set[str]] = WeakKeyDictionary()
 
 
 def find_unreadable(client: Driver) -> set[str]:
     """Return the tubes for which the client is known to lack the read right."""
-    return _unreadable.setdefault(client.core, set())
+    return _unreadable.setdefault(client, set())
 
 
 def read_policy(client: Client, tube: str) -> PolicyDocument | None:
@@ -43,18 +43,12 @@ def request_policy(
 ) -> None:
     """Read the policy of a tube in the background. `on_read` must not block."""
     call = tube_calls.policy(tube)
-
-    def reply_received(reply: object) -> None:
-        try:
-            found: TubePolicy | RaftdError | None = call.parse(reply)
-        except RaftdError as error:
-            found = error
-        on_read(_to_policy(client, tube, found))
-
     if tube in find_unreadable(client):
         on_read(None)
     else:
-        client._submit(call, reply_received)
+        internal.submit(
+            client, call, lambda reply: on_read(_to_policy(client, tube, call.to_outcome(reply)))
+        )
 
 
 def _to_policy(

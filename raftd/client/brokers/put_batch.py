@@ -13,15 +13,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from queue import SimpleQueue
+from typing import NamedTuple
 
-from raftd.client import Client
+from raftd.client import Client, internal
 from raftd.client.brokers.batches import BATCH_SIZE
 from raftd.client.brokers.follow_ups import mark_broker_puts, record_errors, rule_out_postponing
-from raftd.client.calls import puts as put_calls
 from raftd.client.calls.base import Call
-from raftd.client.calls.tracing import trace_put
-from raftd.client.core.pending_requests import ignore
 from raftd.client.errors import RaftdError, Refused
 
 
@@ -30,11 +28,11 @@ class _PendingPut:
 
     def __init__(self, client: Client, call: Call[int], repeat: Callable[[], object]) -> None:
         self._client, self._call, self.repeat = client, call, repeat
-        self._replied = client._new_queue()
+        self._replied: SimpleQueue[None] = internal.create_queue(client)
         #: The reply, or the client's error. None until it has arrived.
         self.reply: object = None
         self._outcome: int | RaftdError | None = None
-        client._submit_soon(call, self._reply_received)
+        internal.submit_all(client, [(call, self._reply_received)], may_collect=True)
 
     def _reply_received(self, reply: object) -> None:
         self.reply = reply
@@ -43,13 +41,10 @@ class _PendingPut:
     def wait(self) -> int | RaftdError:
         """Return the id of the job, or the error. A signal handler can interrupt and call this."""
         if self.reply is None:
-            self._client._invoke(ignore)  # sends the puts that have collected
+            internal.submit_all(self._client, [])  # sends the puts that have collected
             self._replied.put(self._replied.get())
         if self._outcome is None:
-            try:
-                self._outcome = self._call.parse(self.reply)
-            except RaftdError as error:
-                self._outcome = error
+            self._outcome = self._call.to_outcome(self.reply)
         return self._outcome
 
     def abandon(self) -> None:
@@ -70,13 +65,12 @@ class PutBatch:
         self.flushes_each_put = False
 
     def add(
-        self, client: Client, tube: str, body: bytes, repeat: Callable[[], object], **options: Any
+        self, client: Client, build: Callable[[], Call[int]], repeat: Callable[[], object]
     ) -> None:
-        """Start a put, which `repeat` repeats if it fails. Raises the error of an earlier put."""
+        """Start the put that `build` returns. Raises the error of an earlier put."""
         self._wait(self._max_size - 1)
         with record_errors(), mark_broker_puts():
-            call = trace_put(put_calls.put_one(tube, body, put_calls.PutOptions(**options)))
-            self._pending.append(_PendingPut(client, call, repeat))
+            self._pending.append(_PendingPut(client, build(), repeat))
         if self.flushes_each_put:
             self.flush()
 

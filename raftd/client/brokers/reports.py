@@ -8,14 +8,12 @@ cluster below feature level 9 counts each delete as a success.
 
 from __future__ import annotations
 
-from typing import Any
-
-from raftd.client.asynchronous import AsyncJob
-from raftd.client.blocking import Job
+from raftd.client import internal
 from raftd.client.calls import arguments
-from raftd.client.calls import jobs as job_calls
-from raftd.client.calls.base import Call
+from raftd.client.calls.base import Call, T
 from raftd.client.core.pending_requests import ignore
+from raftd.client.drivers.base import Driver
+from raftd.client.drivers.handles import JobHandle
 from raftd.limits import MAX_TASK_NAME_LENGTH
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -51,14 +49,14 @@ def describe_attempt(
     )
 
 
-def delete_reported(job: Job | AsyncJob, report: AttemptReport, wait: bool = False) -> Any:
+def delete_reported(job: internal.ChangeableJob[T], report: AttemptReport, wait: bool = False) -> T:
     """Delete a job with a report. For an AsyncJob, return an awaitable."""
-    operation = operations.Delete([job.key], reports={job.id: report})
-    return job._call(job_calls.change_reserved(job._reservation, operation, wait))
+    id, _ = key = job.key
+    return internal.apply(job, operations.Delete([key], reports={id: report}), wait=wait)
 
 
-def send_report(job: Job | AsyncJob, report: AttemptReport) -> None:
+def send_report(job: JobHandle[Driver], report: AttemptReport) -> None:
     """Send the report for a job that is deleted with `STARTED`. Errors are ignored."""
-    if not job._client.core.is_closed:
+    if not internal.is_closed(client := internal.find_client(job)):
         operation = operations.ReportAttempt(job.tube, job.id, report)
-        job._client._submit(Call(operation, r.UnchangedJobs, ignore), ignore)
+        internal.submit(client, Call(operation, r.UnchangedJobs, ignore), ignore)

@@ -16,18 +16,17 @@ below feature level 10. Without a link, a reader only waits for the result.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
-from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import NamedTuple
 
-from raftd.client.brokers.batches import Steps, run_steps, run_steps_async
+from raftd.client import internal
+from raftd.client.brokers.batches import Steps
 from raftd.client.brokers.follow_ups import mark_broker_puts
 from raftd.client.brokers.store_names import to_tube
 from raftd.client.calls import jobs as job_calls
-from raftd.client.calls import puts as put_calls
 from raftd.client.calls import values as value_calls
 from raftd.client.calls.base import Call
 from raftd.client.core.pending_requests import ignore
@@ -38,9 +37,6 @@ from raftd.limits import MAX_NOTICES
 from raftd.schema.operations import Notices
 from raftd.schema.tube_purposes import to_unique
 from raftd.wire.client import JobFound
-
-if TYPE_CHECKING:
-    from raftd.client import AsyncClient, Client
 
 #: Seconds for which a list of keys is kept.
 _LINK_S = 86_400
@@ -79,21 +75,17 @@ class AwaitedResults(NamedTuple):
 next_task: ContextVar[tuple[str, AwaitedResults] | None] = ContextVar("raftd_task", default=None)
 
 
-@contextmanager
-def request_notices(client: Driver, results: AwaitedResults | None) -> Iterator[None]:
-    """Add notices for `results` to the puts in the block, if they are in the client's cluster."""
-    notices = None
-    if results is not None and _is_connected_to(client, results.url):
-        shared, keys = results.shared_keys[: MAX_NOTICES - 1], results.keys
-        own = keys[: MAX_NOTICES - len(shared)]
-        notices = Notices(to_tube(results.name), _to_uniques(own), _to_uniques(shared))
-        for key in [*keys[len(own) :], *results.shared_keys[len(shared) :]]:
-            ResultLinks(client, results.name).set(key, keys[0])
-    previous = put_calls.notices.set(notices)
-    try:
-        yield
-    finally:
-        put_calls.notices.reset(previous)
+def prepare_notices(
+    client: Driver, results: AwaitedResults | None, timeout_s: float | None = None
+) -> Notices | None:
+    """Return the notices for a task's put, and store its aliases. Other clusters have none."""
+    if results is None or not _is_connected_to(client, results.url):
+        return None
+    shared, keys = results.shared_keys[: MAX_NOTICES - 1], results.keys
+    own = keys[: MAX_NOTICES - len(shared)]
+    for key in [*keys[len(own) :], *results.shared_keys[len(shared) :]]:
+        ResultLinks(client, results.name, timeout_s).set(key, keys[0])
+    return Notices(to_tube(results.name), _to_uniques(own), _to_uniques(shared))
 
 
 def _to_uniques(keys: Sequence[str]) -> tuple[str, ...]:
@@ -106,14 +98,15 @@ def to_members_key(key: str) -> str:
 
 
 def _is_connected_to(client: Driver, url: str | None) -> bool:
-    return not client.core.nodes.addresses.isdisjoint(_parse_addresses(url_or_default(url)))
+    return not internal.find_addresses(client).isdisjoint(_parse_addresses(url_or_default(url)))
 
 
 class ResultLinks:
     """The links in the tube `results;NAME`."""
 
-    def __init__(self, client: Driver, name: str) -> None:
+    def __init__(self, client: Driver, name: str, timeout_s: float | None = None) -> None:
         self._client = client
+        self._timeout_s = timeout_s
         self._tube = to_tube(name)
 
     def set(self, key: str, others: list[str] | str) -> None:
@@ -121,24 +114,16 @@ class ResultLinks:
         body = json.dumps(others).encode()
         with mark_broker_puts():
             call = value_calls.set_value(self._tube, to_unique(key, "link"), body, _LINK_S)
-        with self._client._lock:
-            self._client._start_call(call, ignore)
+        call = internal.with_timeout(self._client, call, self._timeout_s)
+        internal.submit_all(self._client, [(call, ignore)])
 
-    def find_endings(
-        self, client: Client, keys: Sequence[str], until_s: float = inf
-    ) -> dict[str, Ending]:
-        """Return the endings of the keys whose jobs have ended without running to completion."""
-        return dict(run_steps(client, self._search(keys, frozenset()), until_s=until_s)[0])
-
-    async def find_ending_async(self, client: AsyncClient, key: str) -> Ending | None:
-        """Return the ending of one key. See `find_endings`."""
-        return (await run_steps_async(client, self._search([key], frozenset()))).get(key)
-
-    def read(self, key: str) -> Call[Any]:
+    def read(self, key: str) -> Call[object]:
         return job_calls.read_unique(self._tube, to_unique(key, "link"), _decode)
 
-    def _search(self, keys: Sequence[str], visited: frozenset[str]) -> Steps[dict[str, Ending]]:
-        """Return the endings by key."""
+    def searching(
+        self, keys: Sequence[str], visited: frozenset[str] = frozenset()
+    ) -> Steps[dict[str, Ending]]:
+        """Return the endings of the keys whose jobs have ended without running to completion."""
         links = dict(zip(keys, (yield [self.read(key) for key in keys]), strict=True))
         ids = {key: link for key, link in links.items() if isinstance(link, int)}
         outcomes = yield [job_calls.wait(id, 0) for id in ids.values()]
@@ -160,7 +145,7 @@ class ResultLinks:
         visited = visited.union(keys)
         found = dict(endings)
         if members := {member for link in lists.values() for member in link} - visited:
-            found |= yield from self._search(sorted(members), visited)
+            found |= yield from self.searching(sorted(members), visited)
         for key, link in lists.items():
             if key in aliases and aliases[key] in found:
                 endings[key] = found[aliases[key]]

@@ -23,18 +23,19 @@ from functools import partial
 from itertools import islice
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Unpack
 from uuid import uuid4
 
-from msgspec.structs import replace
-
+from raftd.client import internal
 from raftd.client.brokers.batches import BATCH_SIZE, Steps, require, run_steps, run_steps_async
 from raftd.client.brokers.result_links import Ending, ResultLinks
 from raftd.client.brokers.store_names import to_tube
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls import values as value_calls
-from raftd.client.calls.base import Call
+from raftd.client.calls.base import Call, T
+from raftd.client.calls.values import ValueOptions
+from raftd.client.core.pending_requests import Done
 from raftd.client.errors import CONNECTION_ERRORS, RaftdError, ResultGone
 from raftd.client.results import JobInfo
 from raftd.schema.replies import ValueSet
@@ -60,6 +61,8 @@ _PAUSE_FACTOR, _MAX_PAUSE_S = 4, 5.0
 EVICTED_MARK = ""
 
 IsFinal = Callable[[bytes], bool]
+#: A key with its new value, or with the reason why it will have none.
+Change = tuple[str, bytes | Ending]
 
 
 def _any_value(value: bytes) -> bool:
@@ -72,9 +75,16 @@ def _plan_check(began_s: float, interval_s: float) -> float:
     return now_s + max(interval_s, min(_PAUSE_FACTOR * (now_s - began_s), _MAX_PAUSE_S))
 
 
-def _setting(tube: str, key: str, value: bytes, ttl: float | None, **options: Any) -> Steps[bool]:
+def _setting(
+    tube: str,
+    key: str,
+    value: bytes,
+    ttl: float | None,
+    if_absent: bool = False,
+    **options: Unpack[ValueOptions],
+) -> Steps[bool]:
     """Store a value with the `options` of `set_value`, and return whether the key had none."""
-    call = value_calls.set_value(tube, to_unique(key), value, ttl, **options)
+    call = value_calls.set_value(tube, to_unique(key), value, ttl, if_absent=if_absent, **options)
     (reply,) = yield from require(call)
     if isinstance(reply, ValueSet):
         return reply.is_new
@@ -129,35 +139,50 @@ class ResultStore:
     """The values in the tube `results;NAME`.
 
     The methods that end in "ing" return steps, and `read` and its relatives return calls, so that
-    callers can share round trips (`batches.py`).
+    callers can share round trips with `run` and `call_all`. `timeout_s` replaces the client's
+    timeout for each request.
     """
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(self, client: Client, name: str, timeout_s: float | None = None) -> None:
         self._client = client
+        self.timeout_s = timeout_s
         self._tube = to_tube(name)
         #: The tube that has the marks of this store's sets.
         self.mark_tube = find_store(self._tube)
-        self.links = ResultLinks(client, name)
+        self.links = ResultLinks(client, name, timeout_s)
 
-    def set(self, key: str, value: bytes, ttl: float | None, **options: Any) -> None:
-        """Store a value. `options` are `is_final` and `set_name` (`operations.SetValue`)."""
-        run_steps(self._client, _setting(self._tube, key, value, ttl, **options))
+    def run(self, *procedures: Steps[T], until_s: float = inf) -> list[T]:
+        return run_steps(self._client, *procedures, until_s=until_s, timeout_s=self.timeout_s)
 
-    def add(self, key: str, value: bytes, ttl: float | None, **options: Any) -> bool:
+    def _call(self, call: Call[T]) -> T:
+        return internal.call(self._client, call, self.timeout_s)
+
+    def set(
+        self, key: str, value: bytes, ttl: float | None, **options: Unpack[ValueOptions]
+    ) -> None:
+        self.run(_setting(self._tube, key, value, ttl, **options))
+
+    def add(
+        self, key: str, value: bytes, ttl: float | None, **options: Unpack[ValueOptions]
+    ) -> bool:
         """Store a value unless the key has one, and return whether it had none."""
-        return bool(run_steps(self._client, self.adding(key, value, ttl, **options))[0])
+        return self.run(self.adding(key, value, ttl, **options))[0]
 
-    def adding(self, key: str, value: bytes, ttl: float | None, **options: Any) -> Steps[bool]:
+    def adding(
+        self, key: str, value: bytes, ttl: float | None, **options: Unpack[ValueOptions]
+    ) -> Steps[bool]:
         return _setting(self._tube, key, value, ttl, if_absent=True, **options)
 
     def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
-        return self._client._call(_read(self._tube, key, raise_if_evicted))
+        return self._call(_read(self._tube, key, raise_if_evicted))
 
-    def get_many(self, keys: Iterable[str], *, raise_if_evicted: bool = False) -> list[Any]:
+    def get_many(
+        self, keys: Iterable[str], *, raise_if_evicted: bool = False
+    ) -> list[bytes | None]:
         return self.call_all(*(_read(self._tube, key, raise_if_evicted) for key in keys))
 
-    def call_all(self, *calls: Call[Any]) -> list[Any]:
-        return list(run_steps(self._client, require(*calls))[0])
+    def call_all(self, *calls: Call[T]) -> list[T]:
+        return self.run(require(*calls))[0]
 
     def read(self, key: str) -> Call[bytes | None]:
         return _read(self._tube, key, False)
@@ -168,12 +193,16 @@ class ResultStore:
 
     def read_count(self) -> Call[int]:
         """Read the number of values in a store that has no links."""
-        call: Call[Any] = tube_calls.stats(self._tube)
-        return replace(call, convert=lambda reply: getattr(call.convert(reply), "delayed", 0))
+        call = tube_calls.stats(self._tube)
+        return Call(
+            call.operation,
+            call.reply_type,
+            lambda reply: getattr(call.convert(reply), "delayed", 0),
+        )
 
     def delete(self, key: str) -> None:
         """Remove a value and its link."""
-        run_steps(self._client, self.deleting(key))
+        self.run(self.deleting(key))
 
     def deleting(self, *keys: str) -> Steps[None]:
         uniques = (to_unique(key, kind) for key in keys for kind in ("value", "link"))
@@ -183,7 +212,10 @@ class ResultStore:
         return _removing(self.mark_tube, to_mark_key(set_name))
 
     def find_ending(self, key: str) -> Ending | None:
-        return self.links.find_endings(self._client, [key]).get(key)
+        return self.find_endings([key]).get(key)
+
+    def find_endings(self, keys: list[str], until_s: float = inf) -> dict[str, Ending]:
+        return self.run(self.links.searching(keys), until_s=until_s)[0]
 
     def create_idempotency_key(self) -> str:
         """Return a new key for a put. The cluster evicts it last while this store has a value."""
@@ -191,12 +223,12 @@ class ResultStore:
 
     def values(self, count: int) -> list[bytes]:
         """Return the oldest `count` values of a store that has no links."""
-        first = self._client.peek_next(self._tube, "delayed")
-        find = partial(job_calls.find, Search(self._tube))
+        first = self._call(job_calls.peek_next(self._tube, "delayed"))
         # A search scans all tubes, so try to skip the older jobs. If a value has been replaced, the
         # first job to become due may not have the lowest id.
         for after in (first.id - 1 if first else 0, 0):
-            values = [_get_value(job) for job in islice(self._client._paginate(find, after), count)]
+            jobs = internal.search(self._client, Search(self._tube), after, self.timeout_s)
+            values = list(map(_get_value, islice(jobs, count)))
             if len(values) == count:
                 break
         return values
@@ -223,7 +255,7 @@ class ResultStore:
         is_final: IsFinal,
         interval: float = inf,
         on_interval: Callable[[], object] | None = None,
-    ) -> Iterator[tuple[str, bytes | Ending]]:
+    ) -> Iterator[Change]:
         """Yield each key with its value as it changes, until all are final or `timeout` expires.
 
         An ending is final. A value that is replaced quickly can be skipped. The wait outlasts an
@@ -243,7 +275,7 @@ class ResultStore:
                 try:
                     yield from watch.step(min(until_s, interval_s))
                 except CONNECTION_ERRORS:
-                    if self._client.core.is_closed or monotonic() >= until_s:
+                    if internal.is_closed(self._client) or monotonic() >= until_s:
                         raise
         finally:
             watch.close()
@@ -265,8 +297,11 @@ class _Watch:
         self._ids: dict[str, int] = {}
         self._paused: list[str] = []  # the keys whose waits have ended without a change
         self._resume_s = inf
-        self._waits: dict[str, Callable[[Any], None]] = {}
-        self._changed = self._client._new_queue()  # the keys whose waits have ended, with values
+        self._waits: dict[str, Done] = {}
+        #: The keys whose waits have ended, with their values.
+        self._changed: queue.SimpleQueue[tuple[str, bytes | None]] = internal.create_queue(
+            self._client
+        )
         self._search_interval_s = _FIRST_SEARCH_S
         self._search_s = monotonic() + _FIRST_SEARCH_S
 
@@ -275,9 +310,9 @@ class _Watch:
         """Whether a value was not final when it was last read."""
         return bool(self._paused or self._waits)
 
-    def step(self, until_s: float) -> list[tuple[str, bytes | Ending]]:
+    def step(self, until_s: float) -> list[Change]:
         """Process one batch of keys, or wait for a change until `until_s`. Return the changes."""
-        changes: list[tuple[str, bytes | Ending]] = []
+        changes: list[Change] = []
         with suppress(queue.Empty):
             next_s = min(until_s, self._search_s, self._resume_s)
             wait_s = 0 if self._unread else max(0, next_s - monotonic())
@@ -296,13 +331,13 @@ class _Watch:
                 self._start_wait(key)
         return self._search() if self._search_s <= monotonic() < self._until_s else []
 
-    def _read(self) -> list[tuple[str, bytes | Ending]]:
+    def _read(self) -> list[Change]:
         keys, tube = list(islice(self._unread, BATCH_SIZE)), self._store._tube
         reads = [job_calls.read_unique(tube, to_unique(k), partial(_find_job, k)) for k in keys]
-        changes: list[tuple[str, bytes | Ending]] = []
+        changes: list[Change] = []
         for key, job in zip(keys, self._store.call_all(*reads), strict=True):
             self._unread.popleft()
-            if self._accept(key, job and _get_value(job), changes):
+            if self._accept(key, _get_value(job) if job else None, changes):
                 continue
             last_id, self._ids[key] = self._ids.get(key), job.id if job else 0
             if self._ids[key] != last_id:
@@ -312,9 +347,7 @@ class _Watch:
                 self._resume_s = min(self._resume_s, monotonic() + _POLL_S)
         return changes
 
-    def _accept(
-        self, key: str, value: bytes | None, changes: list[tuple[str, bytes | Ending]]
-    ) -> bool:
+    def _accept(self, key: str, value: bytes | None, changes: list[Change]) -> bool:
         """Add a value to `changes` if it has changed. Return whether it is final."""
         if value is None:
             return False
@@ -332,15 +365,15 @@ class _Watch:
 
         self._waits[key] = done
         wait = value_calls.wait_for_value(self._store._tube, to_unique(key), self._ids[key])
-        with self._client._lock:
-            self._client._start_call(wait, done)
+        wait = internal.with_timeout(self._client, wait, self._store.timeout_s)
+        internal.submit_all(self._client, [(wait, done)])
 
-    def _search(self) -> list[tuple[str, bytes | Ending]]:
+    def _search(self) -> list[Change]:
         """Follow the links of the keys that have waited longest for this."""
         keys, began_s = list(islice(self.values, _SEARCHED_KEYS)), monotonic()
         endings: dict[str, Ending] = {}
         with suppress(*CONNECTION_ERRORS):
-            endings = self._store.links.find_endings(self._client, keys, self._until_s)
+            endings = self._store.find_endings(keys, self._until_s)
         self._search_interval_s = min(2 * self._search_interval_s, _MAX_SEARCH_S)
         self._search_s = _plan_check(began_s, self._search_interval_s)
         for key in keys:
@@ -348,15 +381,12 @@ class _Watch:
             if key not in endings:
                 self.values[key] = value
             elif key in self._waits:
-                self._cancel(self._waits.pop(key))
+                internal.cancel(self._client, self._waits.pop(key))
         return list(endings.items())
-
-    def _cancel(self, done: Callable[[Any], None]) -> None:
-        self._client._invoke(self._client.core.cancel_call, done)
 
     def close(self) -> None:
         for done in self._waits.values():
-            self._cancel(done)
+            internal.cancel(self._client, done)
 
 
 class AsyncResultStore:
@@ -368,19 +398,19 @@ class AsyncResultStore:
         self.links = ResultLinks(client, name)
 
     async def find_ending(self, key: str) -> Ending | None:
-        return await self.links.find_ending_async(self._client, key)
+        return (await run_steps_async(self._client, self.links.searching([key]))).get(key)
 
     async def set(self, key: str, value: bytes, ttl: float | None) -> None:
         await run_steps_async(self._client, _setting(self._tube, key, value, ttl))
 
     async def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
-        return await self._client._call(_read(self._tube, key, raise_if_evicted))
+        return await internal.call_async(self._client, _read(self._tube, key, raise_if_evicted))
 
     async def wait(self, key: str) -> None:
         """Return as soon as the key has a value. Only the caller's own reads report problems."""
         call = value_calls.wait_for_value(self._tube, to_unique(key))
         while True:
             with suppress(RaftdError):
-                if await self._client._call(call):
+                if await internal.call_async(self._client, call):
                     return
             await asyncio.sleep(_POLL_S)  # an old cluster rejects the wait

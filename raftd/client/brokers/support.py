@@ -1,4 +1,4 @@
-"""Code shared by the brokers for Celery, Dramatiq and Taskiq."""
+"""The limits, the priorities and the shared clients of the frameworks' brokers."""
 
 from __future__ import annotations
 

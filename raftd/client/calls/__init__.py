@@ -2,5 +2,6 @@
 
 A call describes a request without sending it, so all three clients validate arguments and interpret
 replies with the same code. Read `base.py` and `arguments.py`, then `puts.py`, `jobs.py`,
-`tubes.py`, `schedules.py`, `workers.py` and `rights.py`. `tracing.py` adds OpenTelemetry spans.
+`workflows.py`, `children.py`, `tubes.py` and `schedules.py`. Only raftd itself uses `values.py`,
+`workers.py` and `rights.py`. `tracing.py` adds OpenTelemetry spans.
 """

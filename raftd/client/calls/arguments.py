@@ -33,6 +33,7 @@ _MAX_DIGITS = 20
 # Constants, because building a union takes longer than the `isinstance` call that uses it.
 _NUMBERS = (int, float)
 _BINARY = (bytes, bytearray, memoryview)
+_V = TypeVar("_V")
 Method = TypeVar("Method", bound=Callable[..., object])
 
 
@@ -261,7 +262,7 @@ def bodies(values: Iterable[Body] | None, json: Iterable[object] | None) -> Iter
     return (body("bodies", item) if json is None else body("json", None, item) for item in items)
 
 
-def mapping(name: str, value: Mapping[str, Any]) -> Mapping[str, Any]:
+def mapping(name: str, value: Mapping[str, _V]) -> Mapping[str, _V]:
     return value if isinstance(value, Mapping) else _reject(name, "a mapping", value)
 
 

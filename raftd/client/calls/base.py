@@ -1,6 +1,7 @@
 """The `Call` class, which pairs a request with a parser for its reply.
 
-`puts.py`, `jobs.py`, `tubes.py` and `schedules.py` build the calls for all clients.
+The other modules of this package build calls, and a driver sends them. An invalid operation is
+rejected when its call is built, before anything is sent.
 """
 
 from __future__ import annotations
@@ -85,6 +86,13 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True):
                 "unconfirmed replies"
             )
         raise Refused(f"unexpected reply from the node: {type(reply).__name__}")
+
+    def to_outcome(self, reply: object) -> T_co | RaftdError:
+        """Return the result of the call or its error, for a callback that must not raise."""
+        try:
+            return self.parse(reply)
+        except RaftdError as error:
+            return error
 
 
 def _explain_no_space(operation: object, reply: r.OutOfMemory) -> Refused:

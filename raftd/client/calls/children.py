@@ -5,12 +5,14 @@ A put that waits for its commit takes about as long for 1,000 jobs as for one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
+from typing import Generic
 
 from raftd.client.calls import arguments, puts
-from raftd.client.calls.base import Call
+from raftd.client.calls.base import Call, T
 from raftd.client.calls.puts import KeyedOptions, PutOptions, check_options
 from raftd.client.calls.tracing import trace_put
+from raftd.client.core.pending_requests import Done
 from raftd.errors import RaftdError
 from raftd.limits import MAX_JOBS_PER_PUT
 
@@ -18,37 +20,43 @@ from raftd.limits import MAX_JOBS_PER_PUT
 _BATCH_BYTES = 1 << 20
 
 
-class PendingChildren:
-    """The puts of a parent's children with `wait=False`. Replies can arrive in another thread."""
+class ParentHandle(Generic[T]):
+    """The base class of a client's parent jobs. It tracks the puts with `wait=False`."""
 
-    def __init__(self) -> None:
-        #: The callbacks of the puts that have no reply yet.
-        self.puts: set[object] = set()
+    #: The id of the parent job, or 0 before the block.
+    id = 0
+
+    def __init__(self, client: T, opening: Call[int]) -> None:
+        self._client = client
+        self._opening = opening
+        #: The callbacks of the puts that have no reply yet. Replies can arrive in another thread.
+        self._pending: set[Done] = set()
         self._size_bytes = 0  # since no put was pending
         self._error: RaftdError | None = None
 
     @property
-    def is_full(self) -> bool:
-        return len(self.puts) >= MAX_JOBS_PER_PUT or self._size_bytes >= _BATCH_BYTES
+    def _is_full(self) -> bool:
+        return len(self._pending) >= MAX_JOBS_PER_PUT or self._size_bytes >= _BATCH_BYTES
 
-    def add(self, call: Call[int], size_bytes: int) -> Callable[[object], None]:
+    def _track(self, call: Call[int], size_bytes: int) -> Done:
         """Register a put, and return the callback for its reply."""
 
         def reply_received(reply: object) -> None:
-            try:
-                call.parse(reply)
-            except RaftdError as error:
-                self._error = self._error or error
-            self.puts.discard(reply_received)
+            if isinstance(outcome := call.to_outcome(reply), RaftdError):
+                self._error = self._error or outcome
+            self._pending.discard(reply_received)
 
-        self._size_bytes = size_bytes + (self._size_bytes if self.puts else 0)
-        self.puts.add(reply_received)
+        self._size_bytes = size_bytes + (self._size_bytes if self._pending else 0)
+        self._pending.add(reply_received)
         return reply_received
 
-    def check(self) -> None:
-        """Raise the error of the first put that has failed."""
+    def _check(self) -> int:
+        """Return the id of the parent. Raises the error of the first put that has failed."""
         if self._error is not None:
             raise self._error
+        if not self.id:
+            raise RuntimeError("the parent job does not exist until its `with` block is entered")
+        return self.id
 
 
 def put(parent: int, tube: str, body: bytes, options: KeyedOptions) -> Call[int]:

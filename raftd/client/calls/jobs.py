@@ -80,7 +80,7 @@ def check_subscription(
 # -- change -------------------------------------------------------------------------------------
 
 
-def change(operation: Any, problem: str = "") -> Call[None]:
+def change(operation: operations.JobsOperation, problem: str = "") -> Call[None]:
     """Apply an operation to the single job in its `jobs` field.
 
     If the operation does not apply to the job, the call raises NotFound with the message

@@ -1,18 +1,18 @@
 """Calls that put jobs, and their options. Times are in seconds.
 
-A client method collects its arguments in `PutOptions`. `put` converts them to an `operations.Put`,
+A client method collects its arguments in `PutOptions`. `to_put` converts them to an operation,
 which travels through the log to `raftd/jobs/placement.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from time import time
-from typing import Any, Literal, TypedDict
+from typing import Literal, TypedDict
 
 import msgspec
 
@@ -24,7 +24,7 @@ from raftd.client.calls.arguments import (
     text,
     whole_number,
 )
-from raftd.client.calls.base import Call
+from raftd.client.calls.base import Call, T
 from raftd.client.errors import KeyReused, NotFound, Refused, TubeFull
 from raftd.client.results import UniquePutResult
 from raftd.client.retry import Duration
@@ -43,16 +43,12 @@ is_follow_up: ContextVar[bool | None] = ContextVar("raftd_is_follow_up", default
 #: Whether these follow-ups may also exceed the size limits of a tube. Only the brokers set it: a
 #: handler can react to a full tube, but a task's retry or next step is sent by its framework.
 may_overfill: ContextVar[bool] = ContextVar("raftd_may_overfill", default=False)
-#: Whether puts are a framework's retry of a failed task. Only the brokers set it.
-is_retry: ContextVar[bool] = ContextVar("raftd_is_retry", default=False)
-#: The notices of the task that a broker is sending.
-notices: ContextVar[operations.Notices | None] = ContextVar("raftd_notices", default=None)
 
 
 class PutOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of a put, as the methods of the clients describe them. `put` validates them.
+    """The options of a put, as the methods of the clients describe them. `to_put` checks them.
 
-    Only the library sets the last three, which are those of `operations.Put`.
+    Only the library sets `unique` and the later options, which are those of `operations.Put`.
     """
 
     delay: Duration = 0
@@ -70,6 +66,8 @@ class PutOptions(msgspec.Struct, frozen=True, kw_only=True):
     unique: operations.Unique | None = None
     open_ms: int = 0
     is_pinned: bool | None = None
+    is_retry: bool = False
+    notices: operations.Notices | None = None
 
 
 class JobOptions(TypedDict, total=False):
@@ -91,10 +89,10 @@ class KeyedOptions(JobOptions, total=False):
     key: Key | None
 
 
-def check_options(options: Mapping[str, object], kind: Any = KeyedOptions) -> None:
+def check_options(options: Mapping[str, object], kind: type[JobOptions] = KeyedOptions) -> None:
     """Raise TypeError for a keyword argument that the TypedDict `kind` does not have."""
     for name in options:
-        if name not in kind.__optional_keys__:
+        if name not in kind.__annotations__:
             raise TypeError(f"unexpected keyword argument {name!r}")
 
 
@@ -108,8 +106,8 @@ def mark_puts(*, as_follow_ups: bool) -> Iterator[None]:
         is_follow_up.reset(previous)
 
 
-def put(tube: str, bodies: list[bytes], options: PutOptions) -> Call[list[int]]:
-    """Put jobs and return their ids."""
+def to_put(tube: str, bodies: list[bytes], options: PutOptions) -> operations.Put:
+    """Return the operation that puts jobs. Raises Refused, but only a call checks the limits."""
     tube = text("tube", tube)
     key = "" if options.key is None else arguments.key("key", options.key)
     pri = PRIORITY if options.priority is None else whole_number("priority", options.priority)
@@ -133,14 +131,34 @@ def put(tube: str, bodies: list[bytes], options: PutOptions) -> Call[list[int]]:
         is_follow_up=is_follow_up.get(),
         is_pinned=options.is_pinned,
         may_overfill=may_overfill.get(),
-        is_retry=is_retry.get(),
-        notices=notices.get(),
+        is_retry=options.is_retry,
+        notices=options.notices,
     )
     if key:
         run_at_s = None if options.run_at is None else options.run_at.timestamp()
         fingerprint = compute_fingerprint(operation, [run_at_s] * len(bodies))
         operation = msgspec.structs.replace(operation, fingerprint=fingerprint)
-    return Call(operation, r.InsertedMany, to_ids, partial(_reject_put, operation))
+    return operation
+
+
+def put(tube: str, bodies: list[bytes], options: PutOptions) -> Call[list[int]]:
+    """Put jobs and return their ids."""
+    return _to_call(to_put(tube, bodies, options), to_ids)
+
+
+def put_one(tube: str, body: bytes, options: PutOptions) -> Call[int]:
+    """Put one job and return its id."""
+    return _to_call(to_put(tube, [body], options), lambda reply: reply.first)
+
+
+def put_unique(tube: str, body: bytes, options: PutOptions) -> Call[UniquePutResult]:
+    """Put a job, unless the tube has a job with the key in `options.unique`."""
+    operation = to_put(tube, [body], options)
+    return _to_call(operation, lambda reply: UniquePutResult(reply.first, not reply.is_repeat))
+
+
+def _to_call(put: operations.Put, convert: Callable[[r.InsertedMany], T]) -> Call[T]:
+    return Call(put, r.InsertedMany, convert, partial(_reject_put, put))
 
 
 def to_ids(reply: r.InsertedMany) -> list[int]:
@@ -159,22 +177,6 @@ def _reject_put(put: operations.Put, reply: object) -> None:
             raise TubeFull(f"tube {name} is full (policy limit reached); no job was put")
         case r.KeyReused():
             raise KeyReused(f"idempotency key {put.key!r} was already used for different jobs")
-
-
-def put_one(tube: str, body: bytes, options: PutOptions) -> Call[int]:
-    """Put one job and return its id."""
-    call: Call[Any] = put(tube, [body], options)
-    return msgspec.structs.replace(call, convert=lambda reply: reply.first, is_checked=True)
-
-
-def put_unique(tube: str, body: bytes, options: PutOptions) -> Call[UniquePutResult]:
-    """Put a job, unless the tube has a job with the key in `options.unique`."""
-    call: Call[Any] = put(tube, [body], options)
-    return msgspec.structs.replace(
-        call,
-        convert=lambda reply: UniquePutResult(reply.first, not reply.is_repeat),
-        is_checked=True,
-    )
 
 
 def check_unique(

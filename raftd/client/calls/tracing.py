@@ -11,8 +11,8 @@ import sys
 from collections.abc import Callable
 from functools import cache
 from importlib import import_module
-from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from types import ModuleType
+from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict, replace
 
@@ -45,7 +45,7 @@ def may_trace() -> bool:
 
 
 @cache
-def _import(name: str) -> Any:
+def _import(name: str) -> ModuleType:
     """Return a module of OpenTelemetry. An import statement in each call would be slower."""
     return import_module(f"opentelemetry.{name}")
 
@@ -79,9 +79,9 @@ def current_headers() -> dict[str, str]:
     return headers
 
 
-def _describe(operation: str, tube: str | None) -> tuple[str, dict[str, Any]]:
+def _describe(operation: str, tube: str | None) -> tuple[str, dict[str, str | int]]:
     """Return the name and the attributes of a span. Tracing systems group spans by their names."""
-    attributes = {
+    attributes: dict[str, str | int] = {
         "messaging.system": "raftd",
         "messaging.operation.name": operation,
         "messaging.operation.type": operation,
@@ -206,12 +206,7 @@ class ProcessSpan:
         token = context.attach(context.set_value(_CURRENT_JOB, job.key, current))
         self._detach: Callable[[], None] = lambda: context.detach(token)
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         span, self._span = self._span, None
         if span is None:
             return

@@ -13,7 +13,7 @@ from raftd.client.calls.arguments import milliseconds, text, whole_number, whole
 from raftd.client.calls.base import Call, Page, check
 from raftd.client.core.pending_requests import ignore
 from raftd.client.errors import NotFound, Refused, version_conflict
-from raftd.client.results import CountStep, ErrorStats, JobInfo, Stats, Step
+from raftd.client.results import ErrorStats, JobInfo, Stats, Step
 from raftd.client.retry import Duration
 from raftd.limits import ENDLESS_PAUSE_MS, MAX_POLICIES, MAX_REPLAY_JOBS, MIN_ENDLESS_PAUSE_MS
 from raftd.schema import operations
@@ -200,10 +200,10 @@ def select_dead(tube: str, error: str, origin: str) -> operations.Selection:
 
 def count_dead(
     selection: operations.Selection, older: Duration, newer: Duration | None, after: int
-) -> Call[CountStep]:
+) -> Call[w.Counted]:
     """Count jobs that have been dead or buried for between `older` and `newer` seconds.
 
-    The selection in the result excludes jobs that are dead-lettered or buried later.
+    The selection in the reply excludes jobs that are dead-lettered or buried later.
     """
     check(operations.Replay(selection, "move"))
     older_ms, newer_ms = milliseconds("older", older), milliseconds("newer", newer or 0)
@@ -212,7 +212,7 @@ def count_dead(
     return Call(
         lambda id: w.CountRequest(id, selection, older_ms, newer_ms, after),
         w.Counted,
-        lambda reply: CountStep(reply.count, reply.which, None if reply.is_done else reply.after),
+        lambda reply: reply,
     )
 
 

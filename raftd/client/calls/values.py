@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import TypedDict
+
 from raftd.client.calls import puts
 from raftd.client.calls.base import AwaitedJob, Call
 from raftd.schema import operations
@@ -12,6 +14,13 @@ from raftd.wire import client as w
 #: Seconds after which a reader reads a value again. Shortly after an upgrade, a value can still
 #: be an ordinary job, whose changes end no wait.
 _MAX_WAIT_S = 60
+
+
+class ValueOptions(TypedDict, total=False):
+    """Whether a value will not be replaced, and the set with which it is evicted."""
+
+    is_final: bool
+    set_name: str
 
 
 def set_value(

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from functools import partial
 from math import inf
 from random import SystemRandom
-from typing import Any, Unpack
+from typing import Unpack
 
 from msgspec import UNSET
 from msgspec.structs import astuple
@@ -14,8 +14,9 @@ from msgspec.structs import astuple
 from raftd.client.calls import arguments, jobs
 from raftd.client.calls import puts as put_calls
 from raftd.client.calls.arguments import Body, whole_number
-from raftd.client.calls.base import Call, Page
+from raftd.client.calls.base import Call, Page, check
 from raftd.client.calls.puts import JobOptions, KeyedOptions, PutOptions, check_options
+from raftd.client.calls.tracing import trace_put
 from raftd.client.core.connection import log
 from raftd.client.core.reservations import Reservation
 from raftd.client.errors import NotFound, RaftdError, Refused, ResultGone, TooLarge, TubeFull
@@ -71,13 +72,24 @@ def to_puts(successors: Iterable[Successor]) -> list[operations.Put]:
     """Return the puts that create `successors`. Raises Refused."""
     if not isinstance(successors, Iterable):
         raise Refused(f"put must be a list of successors, not {type(successors).__name__}")
-    puts: list[Any] = []
+    puts = []
     for job in successors:
         if not isinstance(job, Successor):
             raise Refused(f"put must contain Successor objects, not {type(job).__name__}")
         options = PutOptions(parent=job.parent, **job.options)
-        puts.append(put_calls.put(job.tube, [job.body], options).operation)
+        puts.append(put := put_calls.to_put(job.tube, [job.body], options))
+        check(put)
     return puts
+
+
+def delete(
+    job: operations.JobAndToken, successors: Iterable[Successor], result: bytes
+) -> Call[list[int] | None]:
+    """Delete a job by its id and token, and put its successors, if it has any."""
+    if puts := to_puts(successors):
+        return trace_put(delete_and_put(job, puts, result))
+    problem = "" if job[1] else "does not exist or is reserved by another client"
+    return jobs.change(operations.Delete([job], result), problem)
 
 
 def delete_and_put(

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
+from raftd.client.core.connection import Link
 from raftd.client.core.pending_requests import Done, ignore
 from raftd.client.core.subscriptions import Subscriptions
 from raftd.client.errors import Unreachable
@@ -36,7 +37,7 @@ class Core(Subscriptions):
     def __init__(
         self, addresses: list[HostPort], name: str, random: Random, retry: Retry, cluster: str = ""
     ) -> None:
-        super().__init__(addresses, name, random, retry, cluster)
+        super().__init__(Link(addresses, random, retry), name, random, cluster)
         #: Receives a log message when a worker loses or regains contact with the cluster.
         self.on_outage: Callable[[str], object] = ignore
         self._is_outage_reported = False

@@ -17,7 +17,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from random import Random
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -36,7 +36,6 @@ from raftd.client.errors import (
     TooLarge,
     Unreachable,
 )
-from raftd.client.retry import Retry
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import FrameError, RaftdError, UnknownUser
@@ -58,7 +57,7 @@ from raftd.schema.levels import (
 from raftd.wire import client as w
 
 #: A function that receives the reply, or an error.
-Done = Callable[[Any], None]
+Done = Callable[[object], None]
 _R = TypeVar("_R")
 
 #: Maximum number of requests in flight. It is below the nodes' limit of 128.
@@ -179,11 +178,9 @@ def _convert_rejection(reply: object) -> object:
 class Requests(ABC):
     """A session and its pending requests. The caller passes the current time in seconds."""
 
-    def __init__(
-        self, addresses: list[HostPort], name: str, random: Random, retry: Retry, cluster: str = ""
-    ) -> None:
-        self._link = Link(addresses, random, retry)
-        self._name = name
+    def __init__(self, link: Link, name: str, random: Random, cluster: str) -> None:
+        self._link = link
+        self.name = name
         self._random = random
         self._cluster = cluster
         #: Random token that identifies the session.
@@ -249,7 +246,7 @@ class Requests(ABC):
 
     def renew_identity(self, name: str) -> None:
         """Set the name and choose a new token, so that the next connection opens a session."""
-        self._name, self.token = name, self._random.randbytes(SESSION_TOKEN_BYTES)
+        self.name, self.token = name, self._random.randbytes(SESSION_TOKEN_BYTES)
 
     def wants_connection(self, now_s: float) -> bool:
         return not self.is_closed and self._link.wants_connection(now_s)
@@ -257,7 +254,7 @@ class Requests(ABC):
     def connected(self, now_s: float, credentials: Credentials = NO_CREDENTIALS) -> None:
         """Start the handshake on a new connection, authenticating with `credentials`."""
         hello = w.SessionHello(
-            self._cluster, self.token, self._name, *credentials, FEATURE_LEVEL, self.silence_ms
+            self._cluster, self.token, self.name, *credentials, FEATURE_LEVEL, self.silence_ms
         )
         self._unanswered_hellos += 1
         self._link.connected(now_s, hello)
@@ -396,7 +393,7 @@ class Requests(ABC):
         unsent = self._remove_unsent(lambda pending: not pending.was_sent)
         reads, self._reads = self._reads, {}
         callbacks = [pending.done for pending in unsent] + [read.done for read in reads.values()]
-        for done in callbacks + self._job_waits.remove_all():
+        for done in callbacks + self._job_waits.remove():
             done(error)
 
     def _attached(self, hello: w.AttachedHello, now_s: float) -> None:
@@ -659,8 +656,7 @@ class Requests(ABC):
 
     def _send_waits(self, now_s: float) -> None:
         if self._level < KEPT_DATA_LEVEL:
-            waits, has_waits = self._job_waits, self._level >= w.WaitRequest.since
-            for done in waits.remove_values() if has_waits else waits.remove_all():
+            for done in self._job_waits.remove(only_values=self._level >= w.WaitRequest.since):
                 done(Refused(_UPGRADE_NEEDED))
         for request in self._job_waits.take_requests(self._new_id, now_s):
             self._link.write(self._downgrade(request), now_s)

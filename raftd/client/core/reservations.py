@@ -11,7 +11,7 @@ from random import Random
 
 import msgspec
 
-from raftd.client.core.connection import log
+from raftd.client.core.connection import Link, log
 from raftd.client.core.deletes import DeleteBatch, can_batch
 from raftd.client.core.pending_requests import Done, Requests, find_expired_reservations, ignore
 from raftd.client.errors import (
@@ -22,8 +22,6 @@ from raftd.client.errors import (
     TimedOut,
     Unreachable,
 )
-from raftd.client.retry import Retry
-from raftd.client.url import HostPort
 from raftd.errors import RaftdError
 from raftd.limits import MAX_JOBS_PER_OPERATION
 from raftd.schema import operations
@@ -89,7 +87,7 @@ class Reservation(msgspec.Struct, eq=False):
     lacks_room: bool = False
     #: The tubes of the reserve that has received the job. A subscription has its own.
     reserved_from: Sequence[str] = ()
-    #: Whether `on_finished` repeats a delete for whose result the cluster has no room.
+    #: Whether `on_finished` repeats a delete whose result lacks room. A worker sets this.
     repeats_delete: bool = False
     #: Called when the reservation is lost, unless a call that finishes the job detects the loss.
     on_lost: Callbacks = ()
@@ -257,10 +255,8 @@ def _batches(keys: list[operations.JobAndToken]) -> Iterator[list[operations.Job
 class ReservedJobs(Requests):
     """The part of a client that renews, finishes and releases its reserved jobs."""
 
-    def __init__(
-        self, addresses: list[HostPort], name: str, random: Random, retry: Retry, cluster: str = ""
-    ) -> None:
-        super().__init__(addresses, name, random, retry, cluster)
+    def __init__(self, link: Link, name: str, random: Random, cluster: str) -> None:
+        super().__init__(link, name, random, cluster)
         self.reservations: dict[operations.JobAndToken, Reservation] = {}
         #: The jobs whose delete is in flight, and that stay reserved if the cluster rejects it.
         self._undecided: set[operations.JobAndToken] = set()

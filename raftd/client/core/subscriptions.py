@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
+from raftd.client.core.connection import Link
 from raftd.client.core.pending_requests import ignore
 from raftd.client.core.reservations import Reservation, ReservedJobs, Subscription
 from raftd.client.errors import OutcomeUnknown, Refused
-from raftd.client.retry import Retry
-from raftd.client.url import HostPort
 from raftd.errors import RaftdError
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -36,10 +35,8 @@ def _needs_credit(subscription: Subscription) -> bool:
 class Subscriptions(ReservedJobs):
     """The part of a client that receives jobs without requesting each of them."""
 
-    def __init__(
-        self, addresses: list[HostPort], name: str, random: Random, retry: Retry, cluster: str = ""
-    ) -> None:
-        super().__init__(addresses, name, random, retry, cluster)
+    def __init__(self, link: Link, name: str, random: Random, cluster: str) -> None:
+        super().__init__(link, name, random, cluster)
         self._subscriptions: dict[int, Subscription] = {}  # by id
         self._unsent_subscriptions: list[Subscription] = []  # to be sent after the next hello
         self._stopping = 0  # number of pending operations from `_stop_reserving` and `hand_back`

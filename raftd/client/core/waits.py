@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from math import ceil, inf
-from typing import Any
 
 import msgspec
 
@@ -28,7 +27,7 @@ _MAX_HELD = MAX_WAITS - _MAX_POLLS
 #: Seconds after its timeout for which a wait expects the node's last reply.
 _LAST_REPLY_S = 1.0
 
-_Done = Callable[[Any], None]
+_Done = Callable[[object], None]
 
 
 class _Wait(msgspec.Struct, eq=False):
@@ -60,18 +59,12 @@ class PendingWaits:
         self.active[done] = wait = _Wait(job, until_s, deadline_s, done)
         self._due.append(wait)
 
-    def remove_all(self) -> list[_Done]:
-        """End all waits, and return their callbacks."""
-        callbacks = list(self.active)
-        self.active.clear()
-        return callbacks
-
-    def remove_values(self) -> list[_Done]:
-        """End the waits for values, and return their callbacks."""
-        callbacks = [done for done, wait in self.active.items() if isinstance(wait.job, tuple)]
-        for done in callbacks:
-            del self.active[done]
-        return callbacks
+    def remove(self, *, only_values: bool = False) -> list[_Done]:
+        """End all waits, or only those for values, and return their callbacks."""
+        waits = [
+            wait for wait in self.active.values() if isinstance(wait.job, tuple) or not only_values
+        ]
+        return [self.active.pop(wait.done).done for wait in waits]
 
     def reconnected(self) -> None:
         """Repeat the requests that were sent on the previous connection."""

@@ -1,7 +1,8 @@
-"""Code shared by the blocking, asyncio and Twisted clients.
+"""The part of a driver that the blocking, asyncio and Twisted clients share.
 
-A driver performs a client's I/O: it connects to a node, passes bytes to and from the core, and
-calls the core when its next timer is due.
+`Driver` validates the connection options, creates the core, and translates each `Call` into a
+method of the core. A subclass connects to a node, passes bytes to and from the core, calls the core
+when its next timer is due, and lets a caller wait for a reply.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from raftd.client.calls.base import AwaitedJob, Call, T
 from raftd.client.calls.jobs import conclude
 from raftd.client.core.connection import check_name, log
 from raftd.client.core.core import END_TIMEOUT_S, Core
-from raftd.client.core.pending_requests import ignore
-from raftd.client.core.reservations import Reservation, Subscription, notify
+from raftd.client.core.pending_requests import Done, ignore
+from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.credentials import parse_credentials
 from raftd.client.drivers.resolver import start_lookup
 from raftd.client.errors import NO_ROOM_ERRORS
@@ -42,6 +43,8 @@ from raftd.wire.client import Members, MembersRequest
 Arguments = TypeVarTuple("Arguments")
 #: The class of a client's jobs. Its arguments are the client and the reservation.
 JobType = Callable[[Any, Reservation], T]
+#: Calls, each with the callback that receives its reply.
+Submissions = Sequence[tuple[Call[object], Done]]
 
 #: A wall clock that gains more seconds than this on the monotonic clock suggests a suspension.
 _MIN_SUSPENSION_S = 1.0
@@ -85,7 +88,7 @@ class Driver(ABC):
     core_type: type[Core] = Core
 
     #: Lock for the core. Only the blocking client needs one.
-    _lock: AbstractContextManager[Any] = nullcontext()
+    _lock: AbstractContextManager[object] = nullcontext()
 
     def __init__(
         self,
@@ -120,6 +123,7 @@ class Driver(ABC):
         self._wall_offset_s = time.time() - time.monotonic()
         self._pid = os.getpid()
         _drivers.add(self)
+        self._start()
 
     @property
     def last_error(self) -> str:
@@ -156,6 +160,10 @@ class Driver(ABC):
     def _fileno(self) -> int:
         """Return the file descriptor of the connection, or -1 if there is no connection."""
 
+    @abstractmethod
+    def _start(self) -> None:
+        """Set up the I/O, at the end of the constructor."""
+
     def _adopt(self) -> None:
         """Make the client belong to this process, with a separate session.
 
@@ -186,14 +194,14 @@ class Driver(ABC):
         """Return a call that succeeds as soon as the client is connected."""
         return Call(MembersRequest, Members, ignore, wait_s=to_seconds(timeout) - self._timeout_s)
 
-    def _start_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
+    def _start_call(self, call: Call[object], done: Done) -> None:
         """Start a call. `done` receives the reply, or the error."""
         self._queue_call(call, done)
         self._flush()
         if call.is_background:  # only now, because the next job can kill the process
             done(r.UnchangedJobs([]))
 
-    def _queue_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
+    def _queue_call(self, call: Call[object], done: Done) -> None:
         """Prepare a call for the next `_flush`."""
         if self._abandoned:
             self._end_abandoned()
@@ -223,18 +231,25 @@ class Driver(ABC):
         if self._wall_offset_s > previous_s + _MIN_SUSPENSION_S:
             self.core.machine_resumed()
 
-    def _submit(self, call: Call[Any], done: Callable[[Any], None]) -> None:
+    def _submit(self, call: Call[object], done: Done) -> None:
         """Start a call without waiting for it. `done` receives the reply, and must not block."""
         self._invoke(lambda now_s: self._start_call(call, done))
 
-    def _discard_reply(self, call: Call[Any], reply: object, now_s: float) -> None:
+    def _submit_all(self, calls: Submissions, may_collect: bool = False) -> None:
+        """Start calls in one write, in which they share a commit or a read round."""
+        with self._lock:
+            for call, done in calls:
+                self._queue_call(call, done)
+            self._flush()
+
+    def _discard_reply(self, call: Call[object], reply: object, now_s: float) -> None:
         """Release the jobs that a reply leaves reserved, because its caller was interrupted."""
         self.core.discard_result(reply)
         if call.reservation is not None and not isinstance(call.operation, operations.Touch):
             self.core.release_if_held(call.reservation, now_s)  # the call was rejected
 
     def _background_call_ended(
-        self, call: Call[Any], reservation: Reservation, reply: object
+        self, call: Call[object], reservation: Reservation, reply: object
     ) -> None:
         self._background_calls -= 1
         try:
@@ -255,7 +270,7 @@ class Driver(ABC):
         """Return whether a finished job would run again if the process exited now."""
         return self._background_calls > 0 or self.core.has_pending_outcomes
 
-    def _start_close(self, keeps_jobs: bool, done: Callable[[Any], None]) -> float:
+    def _start_close(self, keeps_jobs: bool, done: Done) -> float:
         """Start closing the session. Return the number of seconds to wait for `done`."""
         timeout_s = max(END_TIMEOUT_S, self._timeout_s if self._has_outcomes() else 0)
         self.core.close(self._now_s, done, keeps_jobs, timeout_s)
@@ -277,52 +292,8 @@ class Driver(ABC):
         self._interrupted_ids.append(id)
         return False
 
-    def _is_held(self, reservation: Reservation) -> bool:
-        return self.core.is_held(reservation) and not reservation.is_deleted
-
     def _release_if_held(self, reservation: Reservation) -> None:
         self._invoke(self.core.release_if_held, reservation)
-
-    def _has_expired(self, reservation: Reservation) -> bool:
-        return reservation.has_expired(self._now_s)
-
-    def _add_on_lost(self, reservation: Reservation, call: Callable[[], object]) -> None:
-        def add() -> None:
-            if reservation.lost:
-                notify(call)
-            else:
-                reservation.on_lost += (call,)
-
-        if reservation.lost:
-            call()
-        else:
-            self._post(add)
-
-    def _add_on_cancelled(self, reservation: Reservation, call: Callable[[], object]) -> None:
-        def add() -> None:
-            if reservation.cancelled:
-                notify(call)
-            else:
-                reservation.on_cancelled += (call,)
-
-        if reservation.cancelled:
-            call()
-        else:
-            self._post(add)
-
-    def _set_on_finished(
-        self, reservation: Reservation, call: Callable[[RaftdError | None], object]
-    ) -> None:
-        def store() -> None:
-            reservation.on_finished = call
-            if reservation.has_result:
-                notify(call, reservation.error)
-
-        if reservation.has_result:
-            reservation.on_finished = call
-            call(reservation.error)
-        else:
-            self._post(store)
 
     def _find_reservations(self, jobs: Iterable[r.Job]) -> list[Reservation]:
         """Return the reservations of `jobs` that have not expired."""
@@ -378,16 +349,6 @@ class Driver(ABC):
     def _resume(self, subscription: Subscription, now_s: float) -> None:
         if subscription.is_suspended and not subscription.is_closed:
             self.core.subscribe(subscription, now_s)
-
-    def _set_on_arrival(self, subscription: Subscription, call: Callable[[], object]) -> None:
-        wake_consumers = subscription.on_arrival
-
-        def arrived() -> None:
-            wake_consumers()
-            notify(call)
-
-        subscription.on_arrival = arrived
-        call()
 
     def _unsubscribe(self, subscription: Subscription) -> None:
         def end(now_s: float) -> None:

@@ -49,6 +49,9 @@ class LoopDriver(Driver):
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
         """Start a connection attempt, which ends with `_connection_made` or `_connect_failed`."""
 
+    def _start(self) -> None:
+        """Do nothing. The first `_tick` connects, when the event loop is known."""
+
     def _tick(self) -> None:
         if os.getpid() != self._pid:
             self._adopt()

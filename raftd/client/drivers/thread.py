@@ -1,4 +1,10 @@
-"""I/O driver for the blocking client. A background thread renews reservations."""
+"""The driver of the blocking client.
+
+A background thread, the *I/O thread*, owns the socket and the timers, so reservations are renewed
+while the program is busy. Other threads call the core under a lock, except for the main thread,
+which passes its work to the I/O thread (`mailbox.py` explains why). This module also handles the
+exit of the process, and rejects calls in a forked process.
+"""
 
 from __future__ import annotations
 
@@ -13,21 +19,22 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Self, cast
+from typing import Self, TypeVar, cast
 
 from raftd.client.calls.base import Call, T
 from raftd.client.calls.jobs import flush
 from raftd.client.core.connection import log
 from raftd.client.core.core import END_TIMEOUT_S
 from raftd.client.core.deletes import can_batch
-from raftd.client.core.pending_requests import ignore
+from raftd.client.core.pending_requests import Done, ignore
 from raftd.client.core.reservations import Reservation, Subscription
-from raftd.client.drivers.base import Arguments, Driver, JobType
+from raftd.client.drivers.base import Arguments, Driver, JobType, Submissions
+from raftd.client.drivers.handles import JobHandle
 from raftd.client.drivers.mailbox import EXITING, Mailbox
 from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
 from raftd.client.drivers.resolver import LOOKUP_POLL_S
 from raftd.client.errors import Refused, Unreachable
-from raftd.client.retry import Duration, Retry
+from raftd.client.retry import Duration
 from raftd.client.tls import SecureSocket, describe_connection_error
 from raftd.client.url import url_or_default
 from raftd.common.addresses import format_address
@@ -41,11 +48,11 @@ _MIN_WAIT_S = 0.001
 #: Seconds below which a job is so short that its delete usually has to wait for a batch.
 _SHORT_JOB_S = 0.001
 
-
 ThreadSubscription = Subscription
+_Job = TypeVar("_Job", bound=JobHandle[Driver])
 
 #: Clients that `ThreadDriver.shared` has returned, by process id, arguments and $RAFTD_TOKEN.
-_shared: dict[tuple[int, str, int, Duration | None, str | None], Any] = {}
+_shared: dict[tuple[int, str, int, Duration | None, str | None], ThreadDriver] = {}
 #: Clients that the program has not begun to close.
 _open: set[ThreadDriver] = set()
 
@@ -59,33 +66,25 @@ def _finish_all_outcomes() -> None:
             driver._finish_outcomes(time.monotonic() - started_s)
 
 
+def _start_posted(start: Callable[[Call[object], Done], None], calls: Submissions) -> None:
+    """Start calls in a posted step, which must not raise an exception."""
+    for call, done in calls:
+        try:
+            start(call, done)
+        except Exception as error:  # the request cannot be encoded
+            done(Refused(f"invalid request: {error}"))
+
+
 class ThreadDriver(Driver):
     """A thread-safe I/O driver."""
 
     #: A class attribute, because another thread can fork before the constructor has finished.
     _socket: socket.socket | SecureSocket | None = None
 
-    def __init__(
-        self,
-        url: str | None = None,
-        *,
-        name: str = "",
-        timeout: Duration = 30.0,
-        retry: Retry | None = None,
-        cluster: str = "",
-        silence_limit: Duration | None = None,
-    ) -> None:
-        super().__init__(
-            url,
-            name=name,
-            timeout=timeout,
-            retry=retry,
-            cluster=cluster,
-            silence_limit=silence_limit,
-        )
+    def _start(self) -> None:
         # gevent can patch these classes after this module is imported. The queues must be of the
         # same kind as the lock and the thread.
-        self._new_queue: Callable[[], queue.SimpleQueue[Any]] = queue.SimpleQueue
+        self._new_queue = queue.SimpleQueue
         self._lock = threading.RLock()
         self._consumers: set[queue.SimpleQueue[None]] = set()  # of threads that wait for a job
         self._wake_in, self._wake_out = socket.socketpair()
@@ -115,7 +114,7 @@ class ThreadDriver(Driver):
         """
         url = url_or_default(url)
         key = os.getpid(), url, number, silence_limit, os.environ.get("RAFTD_TOKEN")
-        client: Self | None = _shared.get(key)
+        client = _shared.get(key)
         if client is None or client.core.is_closed:
             created = cls(url, silence_limit=silence_limit)
             if _shared.get(key) is client:
@@ -157,7 +156,7 @@ class ThreadDriver(Driver):
         _open.discard(self)
         if os.getpid() != self._pid or self.core.is_closed:
             return None
-        replies = self._new_queue()
+        replies: queue.SimpleQueue[object] = self._new_queue()
 
         def ended(reply: object) -> None:
             self._stop(self._now_s)  # the caller can be interrupted before it does this
@@ -216,11 +215,11 @@ class ThreadDriver(Driver):
             raise Unreachable(EXITING)
         if must_post and call.is_background and self._post_delete(call):
             return call.convert(None)
-        completed = self._new_queue()  # much faster than an Event
-        replies: list[Any] = []
+        completed: queue.SimpleQueue[None] = self._new_queue()  # much faster than an Event
+        replies: list[object] = []
         is_abandoned = False
 
-        def done(reply: Any) -> None:
+        def done(reply: object) -> None:
             replies.append(reply)
             completed.put(None)
             if is_abandoned:
@@ -238,7 +237,7 @@ class ThreadDriver(Driver):
                 with self._lock:
                     self._start_call(call, done)
             else:
-                self._mailbox.post(partial(self._start_posted_call, call, done))
+                self._mailbox.post(partial(_start_posted, self._start_call, [(call, done)]))
             completed.get()
             return call.parse(replies[0])
         except BaseException as error:
@@ -247,20 +246,15 @@ class ThreadDriver(Driver):
                 call.interrupted()
             raise
 
-    def _start_posted_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
-        try:
-            self._start_call(call, done)
-        except Exception as error:  # the request cannot be encoded
-            done(Refused(f"invalid request: {error}"))
-
-    def _post_delete(self, call: Call[Any]) -> bool:
+    def _post_delete(self, call: Call[object]) -> bool:
         """Post a delete without waiting for the I/O thread, if a batch can delay it anyway."""
         operation, reservation = call.operation, call.reservation
         is_plain = isinstance(operation, operations.Delete) and can_batch(operation)
         is_short = self._now_s < self._taken_s + _SHORT_JOB_S
         if not (is_plain and is_short and reservation and self.core.batches_deletes):
             return False
-        # A job takes two steps, so this returns credit when half of the prefetched jobs are done.
+        # Each job posts a delivery and a delete. Wake the I/O thread when half of the prefetched
+        # jobs are done, so that the node can replace them in time.
         prefetch = reservation.subscription.prefetch if reservation.subscription else 0
         is_due = len(self._mailbox.steps) // 2 == prefetch // 2
         post = self._mailbox.post if is_due else self._post_for_next_reply
@@ -272,17 +266,23 @@ class ThreadDriver(Driver):
             raise
         return True
 
-    def _submit(self, call: Call[Any], done: Callable[[Any], None]) -> None:
+    def _submit(self, call: Call[object], done: Done) -> None:
         self._check_process()
         super()._submit(call, done)
 
-    def _submit_soon(self, call: Call[Any], done: Callable[[Any], None]) -> None:
-        """Start a call like `_submit`. Until the next reply, the main thread's calls collect."""
+    def _submit_all(self, calls: Submissions, may_collect: bool = False) -> None:
+        """Start calls in one write. With `may_collect`, posted calls wait for the next reply."""
         self._check_process()
-        if self._mailbox.is_needed() and not sys.is_finalizing():
-            self._post_for_next_reply(partial(self._queue_call, call, done))
+        if not self._mailbox.is_needed():
+            super()._submit_all(calls)
+        elif sys.is_finalizing():
+            raise Unreachable(EXITING)
         else:
-            self._submit(call, done)
+            post = self._post_for_next_reply if may_collect else self._mailbox.post
+            post(partial(_start_posted, self._queue_call, calls))
+
+    def _stop_posting(self) -> None:
+        self._mailbox.main_ident = None
 
     def _release_if_held(self, reservation: Reservation) -> None:
         # In a forked process, the job is the parent's, and a vanished thread can hold the lock.
@@ -334,12 +334,12 @@ class ThreadDriver(Driver):
         return not taken.lost
 
     def _next(
-        self, subscription: Subscription, job_type: JobType[T], timeout_s: float | None = None
-    ) -> T | None:
+        self, subscription: Subscription, job_type: JobType[_Job], timeout_s: float | None = None
+    ) -> _Job | None:
         """Wait for the next job. Return None if the subscription has ended. Raises TimeoutError."""
         deadline_s = inf if timeout_s is None else self._now_s + timeout_s
         self._check_process()
-        job: T | None = None
+        job: _Job | None = None
         try:
             while not self.core.is_closed and not subscription.is_closed:
                 if (job := self._take(subscription, job_type)) is not None:
@@ -351,15 +351,15 @@ class ThreadDriver(Driver):
                 return None
         except BaseException as error:
             if error is not subscription.error:  # the caller was interrupted
-                self._suspend(subscription, cast(Any, job)._reservation if job else None)
+                self._suspend(subscription, job._reservation if job else None)
             raise
         raise TimeoutError
 
     def _wait_for_change(self, subscription: Subscription, timeout_s: float) -> None:
-        woken = self._new_queue()
+        woken: queue.SimpleQueue[None] = self._new_queue()
         self._consumers.add(woken)
         if self._mailbox.steps:
-            self._wake()  # the steps return credit
+            self._wake()  # the node sends no further job until the posted deletes have reached it
         has_ended = self.core.is_closed or subscription.is_closed or subscription.error
         if not (subscription.ready or subscription.is_suspended or has_ended):
             with suppress(queue.Empty):

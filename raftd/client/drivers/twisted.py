@@ -7,9 +7,11 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
-from typing import Any, NoReturn
+from functools import wraps
+from typing import Any, NoReturn, ParamSpec
 
 from twisted.application.service import Service
+from twisted.internet.address import IPv4Address, IPv6Address
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.internet.task import deferLater
@@ -27,27 +29,38 @@ from raftd.client.retry import Duration, Retry
 from raftd.client.tls import TlsFiles, to_server_name
 from raftd.common.textfile import read_bytes
 
+P = ParamSpec("P")
+
 #: Seconds between checks of the wall clock, and the smallest step back that needs a new timer.
 _CLOCK_CHECK_S = 0.2
 
 
-def start(coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
-    """Run a coroutine. Raises Refused immediately if the arguments are invalid."""
-    deferred = Deferred.fromCoroutine(coroutine)
-    result = getattr(deferred, "result", None)
-    if isinstance(result, Failure) and isinstance(result.value, Refused):
-        deferred.addErrback(lambda failure: None)
-        raise result.value
-    return deferred
+def as_deferred(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Deferred[T]]:
+    """Make a coroutine function return a Deferred. Invalid arguments raise Refused immediately."""
+
+    @wraps(function)
+    def start(*arguments: P.args, **named: P.kwargs) -> Deferred[T]:
+        deferred = Deferred.fromCoroutine(function(*arguments, **named))
+        result = getattr(deferred, "result", None)
+        if isinstance(result, Failure) and isinstance(result.value, Refused):
+            deferred.addErrback(lambda failure: None)
+            raise result.value
+        return deferred
+
+    return start
 
 
-def collect(items: AsyncIterator[T]) -> Deferred[list[T]]:
-    """Return a Deferred that fires with a list of all items."""
+def as_deferred_list(function: Callable[P, AsyncIterator[T]]) -> Callable[P, Deferred[list[T]]]:
+    """Make an asynchronous generator function return a Deferred with a list of all items."""
 
-    async def run() -> list[T]:
+    async def collect(items: AsyncIterator[T]) -> list[T]:
         return [item async for item in items]
 
-    return Deferred.fromCoroutine(run())
+    @wraps(function)
+    def start(*arguments: P.args, **named: P.kwargs) -> Deferred[list[T]]:
+        return Deferred.fromCoroutine(collect(function(*arguments, **named)))
+
+    return start
 
 
 def _raise_timeout(result: object, timeout_s: float) -> NoReturn:
@@ -120,9 +133,9 @@ class TwistedDriver(LoopDriver, Service):
         """Wait for pending `wait=False` calls, release unfinished jobs, and end the session."""
         return self._end(keeps_jobs=False).addCallback(lambda result: None)
 
-    def _end(self, keeps_jobs: bool) -> Deferred[Any]:
+    def _end(self, keeps_jobs: bool) -> Deferred[object]:
         """End the session. The result is the reply, or None if no reply arrived."""
-        ended: Deferred[Any] = Deferred()
+        ended: Deferred[object] = Deferred()
         timeout_s = self._start_close(
             keeps_jobs, lambda result: None if ended.called else ended.callback(result)
         )
@@ -144,13 +157,13 @@ class TwistedDriver(LoopDriver, Service):
     def _call(self, call: Call[T]) -> Deferred[T]:
         """Send a request and return its result."""
 
-        def cancelled(deferred: Deferred[Any]) -> None:
+        def cancelled(deferred: Deferred[object]) -> None:
             self._invoke(self.core.cancel_call, done)
             call.interrupted()
 
-        deferred: Deferred[Any] = Deferred(cancelled)
+        deferred: Deferred[object] = Deferred(cancelled)
 
-        def done(reply: Any) -> None:
+        def done(reply: object) -> None:
             if deferred.called:
                 self._discard_reply(call, reply, self._now_s)
             else:
@@ -194,7 +207,7 @@ class TwistedDriver(LoopDriver, Service):
     def _now_s(self) -> float:
         return time.monotonic() if self._has_wall_clock else float(self._reactor.seconds())
 
-    def _schedule_tick(self, delay_s: float) -> Any:
+    def _schedule_tick(self, delay_s: float) -> Cancellable:
         # Check for each timer, because the thread does not survive a fork, as in twistd.
         if self._has_wall_clock and not (self._clock_watcher and self._clock_watcher.is_alive()):
             self._clock_watcher = threading.Thread(
@@ -202,7 +215,8 @@ class TwistedDriver(LoopDriver, Service):
             )
             with suppress(RuntimeError):  # too many threads; the next timer tries again
                 self._clock_watcher.start()
-        return self._reactor.callLater(delay_s, self._tick)
+        timer: Cancellable = self._reactor.callLater(delay_s, self._tick)
+        return timer
 
     @property
     def _offset_s(self) -> float:
@@ -239,7 +253,9 @@ class TwistedDriver(LoopDriver, Service):
         return attempt
 
 
-def build_tls_wrapper(files: TlsFiles, reactor: Any = None) -> Callable[[Any, str], Any]:
+def build_tls_wrapper(
+    files: TlsFiles, reactor: Any = None
+) -> Callable[[ClientFactory, str], object]:
     """Return a function that wraps a factory for a TLS connection to a host.
 
     Raises ValueError for unusable files.
@@ -271,7 +287,7 @@ def build_tls_wrapper(files: TlsFiles, reactor: Any = None) -> Callable[[Any, st
     except Exception as error:  # OpenSSL and Twisted raise many exception types
         raise ValueError(files.describe_problem(error)) from None
 
-    def wrap_factory(factory: Any, host: str) -> Any:
+    def wrap_factory(factory: ClientFactory, host: str) -> TLSMemoryBIOFactory:
         try:
             options = ssl.optionsForClientTLS(
                 to_server_name(host), trusted, extraCertificateOptions=identity
@@ -287,8 +303,9 @@ def build_tls_wrapper(files: TlsFiles, reactor: Any = None) -> Callable[[Any, st
 
 def _describe_failure(reason: Failure) -> str:
     """Describe a lost connection, without OpenSSL error codes."""
-    error: Any = reason.value
-    parts = error.args[0] if type(error).__module__.startswith("OpenSSL") and error.args else None
+    error = reason.value
+    is_openssl = type(error).__module__.startswith("OpenSSL")
+    parts = error.args[0] if is_openssl and error and error.args else None
     return (
         "; ".join(str(part[2]) for part in parts)
         if isinstance(parts, list)
@@ -306,7 +323,7 @@ class _ResolutionReceiver:
     def resolutionBegan(self, resolution: object) -> None:
         pass
 
-    def addressResolved(self, address: Any) -> None:
+    def addressResolved(self, address: IPv4Address | IPv6Address) -> None:
         self._ips.append(address.host)
 
     def resolutionComplete(self) -> None:

@@ -15,7 +15,7 @@ from typing import cast
 
 from msgspec.structs import asdict
 
-from raftd.client import AsyncJob, PolicyDocument
+from raftd.client import AsyncJob, PolicyDocument, internal
 from raftd.client.brokers.policy_reader import request_policy
 from raftd.client.calls.tracing import current_headers
 from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
@@ -48,7 +48,7 @@ class CommandRunner:
 
     async def __call__(self, job: AsyncJob) -> bytes | None:
         reply: Future[PolicyDocument | None] = Future()
-        request_policy(job._client, job.tube, reply.set_result)
+        request_policy(internal.find_client(job), job.tube, reply.set_result)
         await asyncio.wait([asyncio.wrap_future(reply)], timeout=_POLICY_TIMEOUT_S)
         policy = reply.result() if reply.done() else None
         may_retain = policy is None or policy.retain_s is not None

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import islice
 from time import monotonic
 
-from raftd.client import Children, Client, Job, JobInfo, Refused
+from raftd.client import Children, Client, Job, JobInfo, Refused, internal
 from raftd.client.brokers.policy_reader import find_unreadable, read_policy
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.rights import read_rights
@@ -77,7 +76,7 @@ class DependentJobs:
         if job.waits_for != "children":
             return _describe(job)
         if self._limit is None:
-            self._limit = self._client._call(read_rights()).describe_limit()
+            self._limit = internal.call(self._client, read_rights()).describe_limit()
         return _describe(job) + self._limit
 
     def _can_proceed(self, job: JobInfo, depth: int) -> bool:
@@ -113,7 +112,7 @@ class DependentJobs:
     def _search(self, tube: str, parent: int) -> Iterator[JobInfo]:
         """Return the pending children of `parent`, or the delayed jobs if it is 0."""
         search = job_calls.check_search(tube, "" if parent else "delayed", parent=parent)
-        return self._client._paginate(partial(job_calls.find, search, body_bytes=0), parent)
+        return internal.search(self._client, search, parent, body_bytes=0)
 
 
 def _describe(job: JobInfo) -> str:
@@ -220,9 +219,10 @@ class Burst:
     def _has_running_jobs(self) -> bool:
         jobs, self._running = self._running, []
         for job in jobs:
-            if job._reservation.has_slot or job.is_held:  # a rejected step is held again
+            reservation = internal.find_reservation(job)
+            if reservation.has_slot or job.is_held:  # a rejected step is held again
                 self._running.append(job)
-            elif not job._reservation.lacks_room:
+            elif not reservation.lacks_room:
                 self._postponed.record_progress()
             elif self._trusts_others:
                 self._postponed.add(job.id)

@@ -12,8 +12,9 @@ from __future__ import annotations
 from functools import partial
 from math import inf
 
-from raftd.client import Client, PolicyDocument
+from raftd.client import Client, PolicyDocument, internal
 from raftd.client.brokers.policy_reader import request_policy
+from raftd.client.core.core import Core
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.limits import MAX_CREDIT
 from raftd.work.outcome import Attempt
@@ -110,11 +111,11 @@ _POLICY_INTERVAL_PER_TUBE_S = 0.02
 class Prefetcher:
     """The prefetching of one subscription. Use it from one thread. No method blocks."""
 
-    def __init__(self, client: Client, subscription: Subscription) -> None:
+    def __init__(self, client: Client, subscription: Subscription, now_s: float) -> None:
         self._client = client
         self._subscription = subscription
         self._concurrency = subscription.concurrency
-        self._window = Window(self._concurrency, client._now_s)
+        self._window = Window(self._concurrency, now_s)
         self._limits = _TubeLimits(client, subscription.tubes)
         #: The jobs that were running when others were handed back. The cluster no longer counts
         #: them toward the concurrency, so after a crash, prefetched jobs would fail in their place.
@@ -125,11 +126,11 @@ class Prefetcher:
 
     def adjust(self) -> float:
         """Resize the window or hand jobs back. Return the seconds until the next call."""
-        self._client._invoke(self._adjust)
+        internal.run_in_core(self._client, self._adjust)
         return _OPEN_INTERVAL_S if self._window.is_open else _CLOSED_INTERVAL_S
 
-    def _adjust(self, now_s: float) -> None:
-        core, subscription, window = self._client.core, self._subscription, self._window
+    def _adjust(self, core: Core, now_s: float) -> None:
+        subscription, window = self._subscription, self._window
         count = window.measure(now_s)
         if subscription.is_closed or not subscription.id or not subscription.prefetch:
             return
@@ -160,7 +161,7 @@ class _TubeLimits:
         self._next_read_s = -inf
 
     def exist(self, now_s: float) -> bool:
-        """Return whether a tube has a limit or an unknown policy. Hold the client's lock."""
+        """Return whether a tube has a limit or an unknown policy. Call this in the core."""
         if now_s >= self._next_read_s and not self._pending_reads:
             if now_s >= self._next_read_s + self._interval_s:  # the last reading is outdated
                 self._limited = set(self._tubes)

@@ -8,7 +8,8 @@ from collections.abc import Callable
 from itertools import count
 from math import inf
 
-from raftd.client import Client, Job, Jobs
+from raftd.client import Client, Job, Jobs, internal
+from raftd.client.core.core import Core
 from raftd.system.memory import measure_own_peak_bytes
 from raftd.work.control import CHECK_INTERVAL_S
 from raftd.work.heartbeat import Heartbeat
@@ -116,18 +117,18 @@ class JobSource:
         """Add new slots, and adapt the prefetching. Return the seconds until the next call."""
         if (added := self._heartbeat.slots - self._slots) > 0:
             self._slots += added
-            self._client._invoke(self._resize_subscription)
+            internal.run_in_core(self._client, self._resize_subscription)
             for _ in range(added):
                 self.free_slot()
         return CHECK_INTERVAL_S if self._prefetcher is None else self._prefetcher.adjust()
 
-    def _resize_subscription(self, now_s: float) -> None:
+    def _resize_subscription(self, core: Core, now_s: float) -> None:
         if isinstance(self._jobs, Jobs) and not self._has_ended:
-            subscription = self._jobs._subscription
+            subscription = internal.find_subscription(self._jobs)
             subscription.concurrency = self._slots
-            self._client.core.set_prefetch(subscription, self._count_reserved(self._slots), now_s)
+            core.set_prefetch(subscription, self._count_reserved(self._slots), now_s)
             if self._options.adapts_prefetch and not self._lacks_slots():
-                self._prefetcher = Prefetcher(self._client, subscription)
+                self._prefetcher = Prefetcher(self._client, subscription, now_s)
 
     def _lacks_slots(self) -> bool:
         return self._slots < self._options.concurrency

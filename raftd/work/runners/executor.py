@@ -7,13 +7,14 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar
+from typing import ParamSpec, TypeVar
 
 from raftd.client import Job
 from raftd.client.brokers.follow_ups import current_attempt
 from raftd.work.outcome import Attempt, FunctionAttempt
 from raftd.work.stuck_calls import MAX_ABANDONED, AbandonedCalls
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -30,7 +31,9 @@ class AttemptExecutor(ThreadPoolExecutor):
         """Whether a thread still works on a job that was lost or cancelled."""
         return any(job.lost or job.cancelled for job in self._jobs.copy().values() if job)
 
-    def submit(self, function: Callable[..., T], /, *arguments: Any, **named: Any) -> Future[T]:
+    def submit(
+        self, function: Callable[P, T], /, *arguments: P.args, **named: P.kwargs
+    ) -> Future[T]:
         attempt = current_attempt.get()
         job = attempt.job if isinstance(attempt, FunctionAttempt) else None
 

@@ -13,7 +13,7 @@ import sys
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import click
 from msgspec.structs import replace
@@ -26,7 +26,14 @@ from raftd.errors import CommandRefused, describe_linux_requirement
 from raftd.system import IS_LINUX
 from raftd.work.control import start_daemon
 from raftd.work.heartbeat import Heartbeat
-from raftd.work.options import EXIT_TIMEOUT_S, WorkOptions, exit_later, exit_now, is_async
+from raftd.work.options import (
+    EXIT_TIMEOUT_S,
+    JobFunction,
+    WorkOptions,
+    exit_later,
+    exit_now,
+    is_async,
+)
 from raftd.work.tracebacks import sanitize_traceback
 
 if TYPE_CHECKING:  # Windows cannot import this module
@@ -202,7 +209,7 @@ def _parse_command(text: str) -> list[str]:
     return argv
 
 
-def _load_function(name: str) -> Any:
+def _load_function(name: str) -> JobFunction:
     module, colon, path = name.partition(":")
     if not (module and colon and path):
         raise click.UsageError(
@@ -212,7 +219,7 @@ def _load_function(name: str) -> Any:
         sys.path.insert(0, os.getcwd())  # for imports after a function has called `os.chdir`
     sys.path.insert(0, "")
     try:
-        function = attrgetter(path)(importlib.import_module(module))
+        function: JobFunction = attrgetter(path)(importlib.import_module(module))
     except ModuleNotFoundError as error:
         raise click.UsageError(f"cannot import {name!r}: no module named {error.name!r}") from None
     except AttributeError as error:

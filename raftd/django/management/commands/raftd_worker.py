@@ -28,7 +28,7 @@ _HANDLER = "raftd.django.worker:run_task_like_request"
 
 @click.command()
 @worker_flags
-def _parser(**flags: Any) -> None:
+def _parser(**flags: object) -> None:
     """Declare the options, so that click converts and checks their values as for `raftd work`."""
 
 

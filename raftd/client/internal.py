@@ -1,0 +1,170 @@
+"""The interface of the clients for the rest of raftd. It is not for applications.
+
+Workers, the frameworks' brokers and commands need more than the public API: they send their own
+calls (`calls/`), and do not always wait for the reply. Everything that they may use beyond the
+public methods is in this module, so only `drivers/` has to know which thread may run the core.
+Any thread can call these functions. Callbacks run in the client's thread, and must not block.
+
+A subclass of a job can also override `_call` and `_sleep`, through which the job does all waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Protocol
+
+from msgspec.structs import replace
+
+from raftd.client.calls import jobs as job_calls
+from raftd.client.calls.base import Call, T, T_co
+from raftd.client.core.core import Core
+from raftd.client.core.pending_requests import Done
+from raftd.client.core.reservations import Reservation, Subscription
+from raftd.client.drivers.base import Driver, Submissions
+from raftd.client.drivers.handles import ClientT, JobHandle
+from raftd.client.results import JobInfo
+from raftd.client.url import HostPort
+from raftd.schema.operations import Operation
+from raftd.schema.search import Search
+
+if TYPE_CHECKING:
+    from raftd.client import AsyncClient, Client, Jobs
+
+#: A value that differs for all sessions of all clients, even if a restored cluster reuses a number.
+SessionKey = tuple[bytes, int]
+
+# -- calls --------------------------------------------------------------------------------------
+
+
+def call(client: Client, call: Call[T], timeout_s: float | None = None) -> T:
+    """Return the result of a call. `timeout_s` replaces the client's timeout."""
+    return client._call(with_timeout(client, call, timeout_s))
+
+
+def call_async(client: AsyncClient, call: Call[T]) -> Awaitable[T]:
+    return client._call(call)
+
+
+def with_timeout(client: Driver, call: Call[T], timeout_s: float | None) -> Call[T]:
+    """Return a call for which `timeout_s`, unless it is None, replaces the client's timeout."""
+    if timeout_s is None or call.wait_s is None:
+        return call
+    return replace(call, wait_s=call.wait_s + timeout_s - client._timeout_s, is_checked=True)
+
+
+def submit(client: Driver, call: Call[object], done: Done) -> None:
+    """Send a call, without waiting for the reply or the error that `done` receives."""
+    client._submit(call, done)
+
+
+def submit_all(client: Driver, calls: Submissions, *, may_collect: bool = False) -> None:
+    """Send calls in one write, possibly after this function has returned.
+
+    With `may_collect`, the write can wait until the client receives a reply or sends another call.
+    """
+    client._submit_all(calls, may_collect)
+
+
+def cancel(client: Driver, done: Done) -> None:
+    """Withdraw the submitted call with the callback `done`. It may already have taken effect."""
+    client._invoke(client.core.cancel_call, done)
+
+
+def discard_reply(client: Driver, call: Call[object], reply: object) -> None:
+    """Release the jobs that the reply to a cancelled call leaves reserved."""
+    client._invoke(client._discard_reply, call, reply)
+
+
+def create_queue(client: Client) -> SimpleQueue[T]:
+    """Return a queue in which a thread can wait for callbacks, even if gevent is in use."""
+    return client._new_queue()
+
+
+def search(
+    client: Client,
+    search: Search,
+    after: int,
+    timeout_s: float | None = None,
+    body_bytes: int | None = None,
+) -> Iterator[JobInfo]:
+    """Return the matching jobs whose ids exceed `after`. `body_bytes` truncates their bodies."""
+    find = partial(job_calls.find, search, body_bytes=body_bytes)
+    return client._paginate(lambda last: with_timeout(client, find(last), timeout_s), after)
+
+
+# -- the session --------------------------------------------------------------------------------
+
+
+def is_closed(client: Driver) -> bool:
+    return client.core.is_closed
+
+
+def find_name(client: Driver) -> str:
+    """Return the name under which the cluster lists the client."""
+    return client.core.name
+
+
+def find_session_key(client: Driver) -> SessionKey:
+    return client.core.token, client.core.ended_sessions
+
+
+def find_addresses(client: Driver) -> set[HostPort]:
+    """Return the nodes in the client's URL, and those that the cluster has announced."""
+    return client.core.nodes.addresses
+
+
+def run_in_core(client: Driver, step: Callable[[Core, float], object]) -> None:
+    """Call `step` with the core and the current time, while nothing else uses the core."""
+    client._invoke(step, client.core)
+
+
+def trust_main_thread(client: Client) -> None:
+    """Promise that no signal handler raises or calls the client. This saves thread switches."""
+    client._stop_posting()
+
+
+def close(client: Client) -> bool:
+    """Close a client, and return whether a node has confirmed the end of its session."""
+    return not isinstance(client._end(keeps_jobs=False), Exception | None)
+
+
+def has_unconfirmed_outcomes(client: Driver) -> bool:
+    """Return whether a finished job would run again if the process exited now."""
+    return client._has_outcomes()
+
+
+# -- jobs ---------------------------------------------------------------------------------------
+
+
+class ChangeableJob(Protocol[T_co]):
+    """A reserved job whose changes return None, or an awaitable for the asyncio client."""
+
+    @property
+    def key(self) -> tuple[int, int]: ...
+    def _apply(self, operation: Operation, wait: bool) -> T_co: ...
+
+
+def apply(job: ChangeableJob[T], operation: Operation, *, wait: bool) -> T:
+    """Finish a job with an operation for which it has no method."""
+    return job._apply(operation, wait)
+
+
+def release_if_held(job: JobHandle[Driver]) -> None:
+    """Release a job without waiting, unless it is finished or lost."""
+    job._client._release_if_held(job._reservation)
+
+
+def find_client(job: JobHandle[ClientT]) -> ClientT:
+    return job._client
+
+
+def find_reservation(job: JobHandle[Driver]) -> Reservation:
+    """Return the core's record of a job. Only a worker changes it, to manage its own slots."""
+    return job._reservation
+
+
+def find_subscription(jobs: Jobs) -> Subscription:
+    """Return the core's record of a subscription. Use it only in `run_in_core`."""
+    return jobs._subscription
