@@ -26,9 +26,13 @@ from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState, FinishedMember, a
 from raftd.celery.endings import Meta
 from raftd.celery.settings import NAMESPACE_SETTING, check_namespace
 from raftd.client import Client, RaftdError, Refused, ResultGone, TooLarge
-from raftd.client.brokers.batches import run_steps
-from raftd.client.brokers.bounded_client import bound_outside_worker
-from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, name_action, persist
+from raftd.client.brokers.follow_ups import (
+    TaskAttempt,
+    choose_timeout,
+    current_attempt,
+    name_action,
+    persist,
+)
 from raftd.client.brokers.kombu_errors import as_operational_errors
 from raftd.client.brokers.put_batch import flush_batch
 from raftd.client.brokers.result_links import AwaitedResults, Ending, next_task, to_members_key
@@ -118,12 +122,15 @@ class RaftdBackend(KeyValueStoreBackend):
     @property
     def _client(self) -> Client:
         """The client of this process."""
-        timeout_s = self.app.conf.broker_connection_timeout
-        return bound_outside_worker(shared_client(self.url), timeout_s)
+        return shared_client(self.url)
+
+    @property
+    def _timeout_s(self) -> float | None:
+        return choose_timeout(self.app.conf.broker_connection_timeout)
 
     @property
     def _values(self) -> ResultStore:
-        return ResultStore(self._client, self._namespace)
+        return ResultStore(self._client, self._namespace, self._timeout_s)
 
     @as_operational_errors()
     @name_action("use the result backend")
@@ -222,7 +229,7 @@ class RaftdBackend(KeyValueStoreBackend):
             key, ttl_s = self._to_key(task_id), self.expires or None
             add = partial(self._values.adding, key, value, ttl_s)
             steps = (add,) if member is None else (add, member.recording)
-            if self._persist(lambda: run_steps(self._client, *(each() for each in steps)))[0]:
+            if self._persist(lambda: self._values.run(*(each() for each in steps)))[0]:
                 return
         if self._get_task_meta_for(task_id)["status"] != states.SUCCESS:
             self._set_with_state(self.get_key_for_task(task_id), value, state)
@@ -300,7 +307,7 @@ class RaftdBackend(KeyValueStoreBackend):
         # While it reports a failure, Celery skips the members of a chord that have already failed.
         if not ids or isinstance(current_attempt.get(), _WorkerAttempt):
             return metas
-        found = self._persist(partial(self._values.links.find_endings, self._client, list(ids)))
+        found = self._persist(partial(self._values.find_endings, list(ids)))
         return metas | {ids[key]: endings.to_meta(ids[key], end) for key, end in found.items()}
 
     # -- waiting ------------------------------------------------------------------------------
@@ -389,7 +396,9 @@ class RaftdBackend(KeyValueStoreBackend):
     def _chord(self, group_id: str) -> ChordState:
         ttl_s = self.prepare_expires(self.app.conf.get("result_chord_expires"))
         ttl_s = max(ttl_s, _MIN_CHORD_S) if ttl_s else None
-        return ChordState(self._client, self._namespace, self._to_header_key(group_id), ttl_s)
+        return ChordState(
+            self._client, self._namespace, self._to_header_key(group_id), ttl_s, self._timeout_s
+        )
 
     @as_operational_errors()
     def apply_chord(

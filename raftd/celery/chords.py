@@ -22,7 +22,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from math import inf
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from celery import canvas, exceptions, states
 from celery.app.task import Context
@@ -33,7 +33,7 @@ from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
 from raftd.client import Client, RaftdError
-from raftd.client.brokers.batches import Steps, require, run_steps
+from raftd.client.brokers.batches import Steps, require
 from raftd.client.brokers.follow_ups import persist
 from raftd.client.brokers.result_links import to_members_key
 from raftd.client.brokers.result_store import EVICTED_MARK, ResultStore, describe_mark
@@ -78,11 +78,19 @@ def _to_store_name(namespace: str, part: str) -> str:
 class ChordState:
     """The stored state of the chord `key`, which expires after `ttl_s`. Methods are idempotent."""
 
-    def __init__(self, client: Client, namespace: str, key: str, ttl_s: float | None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        namespace: str,
+        key: str,
+        ttl_s: float | None,
+        timeout_s: float | None = None,
+    ) -> None:
         self.client = client
-        self._values = ResultStore(client, namespace)
-        self._members = ResultStore(client, _to_store_name(namespace, key))
-        self._added = ResultStore(client, _to_store_name(namespace, f"{key};added"))
+        self._values = ResultStore(client, namespace, timeout_s)
+        self.run = self._values.run
+        self._members = ResultStore(client, _to_store_name(namespace, key), timeout_s)
+        self._added = ResultStore(client, _to_store_name(namespace, f"{key};added"), timeout_s)
         self._size_key, self._header_key, self._claim_key = (
             f"{key} {name}" for name in ("size", "header", "claim")
         )
@@ -102,7 +110,7 @@ class ChordState:
         if claim in (_ENDED, _ABANDONED) or any(mark is not None for mark in marks):
             self._remove()
             unmarking = (store.deleting_mark(self._set_name) for store in self._marked)
-            run_steps(self.client, self._values.deleting(self._claim_key), *unmarking)
+            self.run(self._values.deleting(self._claim_key), *unmarking)
         elif link is not None:
             self._values.delete(self._key)
         if EVICTED_MARK in marks:  # that record cannot be removed; see `_find_mark`
@@ -166,7 +174,7 @@ class ChordState:
         if was_dropped:  # members can still be running, and must not fail the chord again
             self._values.set(self._claim_key, _ENDED, self._ttl_s, set_name=self._failure_set_name)
         else:  # the record can be evicted. Without the size, no member can claim the chord again.
-            run_steps(self.client, self._values.deleting(self._size_key, self._members_key))
+            self.run(self._values.deleting(self._size_key, self._members_key))
             self._values.set(self._claim_key, _ENDED, _ENDED_S)
         self._remove()
 
@@ -198,7 +206,7 @@ class ChordState:
         return [store.read_mark(self._set_name) for store in self._marked]
 
     def _read(self, *reads: Call[Any]) -> _Progress:
-        return cast(_Progress, run_steps(self.client, self._reading(*reads))[0])
+        return self.run(self._reading(*reads))[0]
 
     def _reading(self, *reads: Call[Any]) -> Steps[_Progress]:
         """Perform `reads`, and then read the size and the mark, in one round trip."""
@@ -209,7 +217,7 @@ class ChordState:
     def _remove(self) -> None:
         keys = self._size_key, self._header_key, self._key, self._members_key
         clearing = self._members.clearing(), self._added.clearing()
-        run_steps(self.client, self._values.deleting(*keys), *clearing)
+        self.run(self._values.deleting(*keys), *clearing)
 
 
 def _find_mark(marks: list[str | None], has_size: bool) -> str | None:
@@ -274,7 +282,7 @@ class FinishedMember:
         """Record the outcome if necessary, and end the chord if this member is the last."""
         chord = self._chord
         if self._may_be_last is None:
-            persist(chord.client, lambda: run_steps(chord.client, self.recording()))
+            persist(chord.client, lambda: chord.run(self.recording()))
         if not self._may_be_last:
             return
         completion = persist(chord.client, partial(chord.complete, self._name))

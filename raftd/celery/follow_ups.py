@@ -20,7 +20,7 @@ from celery.utils.serialization import get_pickleable_etype, get_pickleable_exce
 from kombu.exceptions import EncodeError
 
 from raftd.celery.settlement import Verdict
-from raftd.client import Job, RaftdError
+from raftd.client import Job, RaftdError, internal
 from raftd.client.brokers.follow_ups import (
     TaskAttempt,
     current_attempt,
@@ -86,7 +86,7 @@ def _judge(job_id: int, attempt: TaskAttempt, error: BaseException) -> Verdict:
 
 
 def _requeue(job: Job, error: str, lacks_room: bool, wait: bool) -> None:
-    job._apply(to_failure(job.key, error, lacks_room), wait)
+    internal.apply(job, to_failure(job.key, error, lacks_room), wait=wait)
 
 
 def _has_next_tasks(request: Context | dict[str, object]) -> bool:

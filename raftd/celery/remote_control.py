@@ -21,8 +21,7 @@ from celery.worker.request import Request
 from kombu import Consumer as TaskConsumer
 from kombu.utils.json import loads
 
-from raftd.client import Client, JobInfo, RaftdError
-from raftd.client.brokers.bounded_client import BoundedClient
+from raftd.client import Client, JobInfo, RaftdError, internal
 from raftd.client.calls import jobs as job_calls
 from raftd.client.errors import NO_ROOM_ERRORS, NotAuthorized
 
@@ -30,6 +29,8 @@ log = logging.getLogger("raftd.celery")
 
 #: Seconds after which the search ends. It blocks the worker, and `inspect` waits for one second.
 _SEARCH_S = 0.5
+#: Seconds after which a request fails.
+_TIMEOUT_S = 5
 #: Maximum total size of the listed jobs. The reply must fit in one job.
 _MAX_BYTES = 500_000
 #: The priority that Celery's timer gives to all delayed tasks.
@@ -62,7 +63,7 @@ def _list_scheduled(state: AttributeDict, **options: Any) -> list[dict[str, obje
     tasks, consumer = control.scheduled(state, **options), state.consumer.task_consumer
     if consumer is None or state.consumer.connection.transport.driver_type != "raftd":
         return tasks
-    client = BoundedClient(consumer.channel.connection.raftd, timeout_s=5)
+    client = consumer.channel.connection.raftd
     tubes = [consumer.channel.find_tube(queue.name) for queue in consumer.queues]
     size_bytes = 0
     try:
@@ -80,7 +81,8 @@ def _find_delayed(client: Client, tubes: list[str]) -> Iterator[JobInfo]:
     """Yield the delayed jobs of each tube, starting with the next one that is due."""
     until_s = monotonic() + _SEARCH_S
     for tube in tubes:
-        if (first := client.peek_next(tube, "delayed")) is None:
+        first = internal.call(client, job_calls.peek_next(tube, "delayed"), _TIMEOUT_S)
+        if first is None:
             continue
         yield first
         search = job_calls.check_search(tube, "delayed")
@@ -88,7 +90,7 @@ def _find_delayed(client: Client, tubes: list[str]) -> Iterator[JobInfo]:
         after: int | None
         for after, end in (first.id, inf), (0, first.id):
             while after is not None and after < end and monotonic() < until_s:
-                jobs, after = client._call(job_calls.find(search, after))
+                jobs, after = internal.call(client, job_calls.find(search, after), _TIMEOUT_S)
                 yield from (job for job in jobs if job.id < end)
 
 

@@ -215,10 +215,13 @@ def process_jobs(
 
 
 def _explain_no_match(client: Client, tube: str, state: SearchState | None) -> str:
+    from raftd.client import internal
     from raftd.client.calls.rights import read_rights
 
     # The dead letter tube can be hidden.
-    if state in ("dead", "failed") and (limit := client._call(read_rights()).describe_limit()):
+    if state in ("dead", "failed") and (
+        limit := internal.call(client, read_rights()).describe_limit()
+    ):
         return f"no jobs match{limit}"
     if client.stats(tube) is None:
         return f"no jobs match: tube {tube!r} is empty or does not exist"

@@ -42,23 +42,25 @@ def workers(id: str | None, form: JsonFormat | None, cluster: ClusterClient) -> 
 
 
 def _read_workers(cluster: ClusterClient) -> Iterator[WorkerInfo]:
+    from raftd.client import internal
     from raftd.client.calls import workers as calls
 
     after, has_more = NO_WORKER, True
     while has_more:
-        page = cluster.client._call(calls.workers(after))
+        page = internal.call(cluster.client, calls.workers(after))
         yield from page.workers
         after, has_more = page.after, page.has_more
 
 
 def _end_session(cluster: ClusterClient, text: str) -> None:
+    from raftd.client import internal
     from raftd.client.calls import workers as calls
 
     try:
         id = parse_worker_id(text)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--end") from None
-    if not cluster.client._call(calls.end_worker(id)):
+    if not internal.call(cluster.client, calls.end_worker(id)):
         raise CommandRefused(f"worker {text} does not exist, or its session has already ended")
     click.echo(f"ended the session of worker {text}")
 

@@ -146,10 +146,11 @@ class ClusterClient(ExitStack):
 
     def describe_limit(self) -> str:
         """Return a clause for a report that nothing was found, if the user has hidden tubes."""
+        from raftd.client import internal
         from raftd.client.calls.rights import read_rights
 
         try:
-            return self.client._call(read_rights()).describe_limit()
+            return internal.call(self.client, read_rights()).describe_limit()
         except RaftdError:  # the report itself matters more
             return ""
 
