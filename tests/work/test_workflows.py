@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from threading import Timer
 
 import pytest
 
@@ -150,6 +151,23 @@ def test_burst_ends_although_its_postponed_steps_are_always_ready(steps, queue, 
         wait_for(lambda: queue.peek(job.id).state == "ready")
     assert "step" in texts[texts.index("other") :]
     assert [queue.peek(id).attempts for id in ids] == [0] * steps
+
+
+def test_burst_ends_although_a_rate_limit_keeps_its_stuck_steps_ready(queue, workers, monkeypatch):
+    monkeypatch.setattr("raftd.work.reserving.burst._STUCK_DELAY_S", 0.01)
+    first, second = workers.tube, f"{workers.tube}.next"
+    queue.set_policy(first, {"rate": 20, "burst": 1})
+    queue.set_policy(second, {"max_jobs": 1})
+    queue.put(second, "blocker", delay=600)
+    queue.put_many(first, ["step"] * 5)
+    burst = Burst(queue, [first, second])
+    (deadline := Timer(30, burst.stop)).start()
+    while job := burst.reserve():
+        with pytest.raises(TubeFull):
+            job.delete(put=[Successor(second, "next")])
+        job.fail(delay=0.001)
+    assert deadline.is_alive(), "the burst does not end"
+    deadline.cancel()
 
 
 def test_async_step_waits_for_room_without_blocking_the_loop(queue, workers):

@@ -153,6 +153,8 @@ class Burst:
         self._dependents = DependentJobs(client, tubes, trusts_others)
         self._postponed = PostponedSteps(client, journal)
         self._trusts_others = trusts_others
+        #: The time since which only stuck steps have been reserved, or None.
+        self._stuck_s: float | None = None
         self._has_ended = False
 
     def reserve(self) -> Job | None:
@@ -166,6 +168,7 @@ class Burst:
         while not self._has_ended:
             if (job := self._reserve_unless_stuck(timeout_s)) is not None:
                 self._running.append(job)
+                self._stuck_s = None
                 return job
             if is_last_try:
                 self.stop()
@@ -186,7 +189,6 @@ class Burst:
 
     def _reserve_unless_stuck(self, timeout_s: float) -> Job | None:
         """Return a job, or None if only stuck steps are ready. They are snoozed without a run."""
-        stuck_s = None
         while True:
             job = self._reserve_beside_running_jobs()
             if job is None and not self._has_ended:
@@ -194,8 +196,8 @@ class Burst:
             if job is None or not self._postponed.is_stuck(job.id, (j.id for j in self._running)):
                 return job
             # The delay grows, so that all steps are eventually delayed at the same time.
-            stuck_s, timeout_s = stuck_s or monotonic(), 0
-            job.snooze(_STUCK_DELAY_S + monotonic() - stuck_s, wait=False)
+            self._stuck_s, timeout_s = self._stuck_s or monotonic(), 0
+            job.snooze(_STUCK_DELAY_S + monotonic() - self._stuck_s, wait=False)
 
     def _reserve_beside_running_jobs(self) -> Job | None:
         """Wait for a job until no job is running. Return None if none has arrived.
