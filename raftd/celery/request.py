@@ -13,7 +13,7 @@ from typing import Any
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.concurrency import prefork
 from celery.concurrency.base import BasePool
-from celery.exceptions import TaskRevokedError, TimeLimitExceeded
+from celery.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 
@@ -75,6 +75,7 @@ class JobRequest(Request):
     def on_success(self, result: AttemptEnd | TraceResult, **options: Any) -> None:
         """Handle the return of a task from the pool, even if the task has failed."""
         state = self.raftd
+        state.has_returned = True
         if isinstance(result, AttemptEnd):
             state.retry_id, state.verdict, result = result.retry_id, result.verdict, result.result
         if state.is_cancelled and result == _KILLED:
@@ -97,6 +98,10 @@ class JobRequest(Request):
         """
         error = exc_info.exception
         error = error.exc if isinstance(error, ExceptionWithTraceback) else error
+        # Raised outside the task, this exception has replaced its result, and possibly a verdict.
+        is_interrupted = isinstance(error, SoftTimeLimitExceeded) and not self.raftd.has_returned
+        if is_interrupted and self.task.acks_on_failure_or_timeout:
+            self.raftd.verdict = partial(Job.bury, error=error)
         try:
             self.raftd.report_failure(self, error, str(exc_info.traceback))
             super().on_failure(exc_info, *arguments, **options)

@@ -1,4 +1,4 @@
-"""The state of a received task, and the one place where its job is finished (*settled*).
+"""The state of a received task, and the finishing of its job, which *settles* the task.
 
 Celery's `acknowledge` and `reject` only record a wish here. The worker's main process carries out
 the wish when the task leaves its pool, unless a *verdict* keeps the job that Celery would delete.
@@ -57,6 +57,8 @@ class Settlement:
         self.pool: BasePool | None = None
         #: Whether the worker has cancelled the task. Celery records this only after the kill.
         self.is_cancelled = False
+        #: Whether the pool has returned the task's result, which includes any verdict.
+        self.has_returned = False
         #: The job of the task's retry, or 0.
         self.retry_id = 0
         self.verdict: Verdict | None = None

@@ -148,6 +148,30 @@ def test_task_is_buried_at_its_hard_time_limit_even_if_its_failure_is_not_stored
     assert find_verdict(request).error.startswith("TimeLimitExceeded")
 
 
+def test_task_that_fails_at_its_soft_time_limit_is_deleted():
+    def run():
+        raise celery.exceptions.SoftTimeLimitExceeded
+
+    run_in_pool(request := receive(run))
+    request.message.channel.basic_ack.assert_called_once()
+    assert not request.message.channel.finish.called
+
+
+def test_task_is_buried_if_its_soft_time_limit_replaces_its_result():
+    from billiard.einfo import ExceptionInfo
+
+    def return_verdict():
+        raise celery.exceptions.SoftTimeLimitExceeded
+
+    request = receive(return_verdict)
+    request.execute_using_pool(Mock())
+    try:
+        return_verdict()
+    except celery.exceptions.SoftTimeLimitExceeded:
+        request.on_failure(ExceptionInfo())  # as `prefork` does if the pool's function raises
+    assert "SoftTimeLimitExceeded" in find_verdict(request).error
+
+
 def test_terminated_task_is_acknowledged_before_its_process_ends():
     def trace():
         pytest.fail("the pool is a mock")
