@@ -1,8 +1,8 @@
 """The start of a worker, and its handling of each received message, including invalid ones.
 
 The job of a message that the worker cannot read is buried. Celery acknowledges a message that it
-cannot decode, although another version of the program may be able to. Other defects stop the
-worker, and would stop each worker that receives the message next.
+cannot decode, although another version of the program may be able to. A message with another defect
+would stop each worker that receives it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ log = logging.getLogger("raftd.celery")
 
 #: The names of a request that this package overrides. Celery would ignore an outdated override.
 _REQUEST_NAMES = (
-    *("cancel", "execute_using_pool", "terminate", "on_ack", "on_reject"),
+    *("cancel", "execute_using_pool", "terminate", "_on_ack", "on_reject"),
     *("on_accepted", "on_failure", "on_success", "on_timeout"),
 )
 _early_ack_warning = EarlyAckWarning("set task_acks_late")
