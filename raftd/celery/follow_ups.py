@@ -77,7 +77,7 @@ def run_attempt(
 
 
 def _judge(job_id: int, attempt: TaskAttempt, error: BaseException) -> Verdict:
-    """Requeue a job after a temporary error, unless that would repeat its retry, or bury it."""
+    """Bury the job if the error is permanent or its retry is stored. Otherwise, requeue it."""
     text = report_unpublished(job_id, error)
     if attempt.retry_id or not is_temporary(error):
         return partial(Job.bury, error=text)

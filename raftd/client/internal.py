@@ -1,9 +1,11 @@
 """The interface of the clients for the rest of raftd. It is not for applications.
 
 Workers, the frameworks' brokers and commands need more than the public API: they send their own
-calls (`calls/`), and do not always wait for the reply. Everything that they may use beyond the
-public methods is in this module, so only `drivers/` has to know which thread may run the core.
-Any thread can call these functions. Callbacks run in the client's thread, and must not block.
+calls (`calls/`), and do not always wait for the reply. They use the private attributes of clients
+and jobs only through this module, so only `drivers/` has to know which thread may run the core.
+
+Any thread can pass a blocking client to these functions; the other clients must stay in their event
+loop. Callbacks run in the client's thread, and must not block.
 
 A subclass of a job can also override `_call` and `_sleep`, through which the job does all waiting.
 """

@@ -25,8 +25,9 @@ Invariants:
 - Only a stopping worker releases unfinished jobs without counting a failed attempt.
 
 Read `outcome.py` for one attempt, `lifecycle.py` for its states, and then the modules above.
-`reserving/` supplies the jobs, and `stuck_calls.py` tracks functions that do not return. `startup/`
-starts a worker, usually under `supervisor.py`, which replaces frozen processes (`heartbeat.py`).
+`reserving/` supplies the jobs until a process has reached its limits, and `stuck_calls.py` tracks
+functions that do not return. `startup/` starts a worker, usually under `supervisor.py`, which
+replaces retired and frozen processes (`heartbeat.py`).
 """
 
 from __future__ import annotations

@@ -107,7 +107,7 @@ def mark_puts(*, as_follow_ups: bool) -> Iterator[None]:
 
 
 def to_put(tube: str, bodies: list[bytes], options: PutOptions) -> operations.Put:
-    """Return the operation that puts jobs. Raises Refused, but only a call checks the limits."""
+    """Return the operation that puts jobs. Raises Refused for a wrong type; checks no limit."""
     tube = text("tube", tube)
     key = "" if options.key is None else arguments.key("key", options.key)
     pri = PRIORITY if options.priority is None else whole_number("priority", options.priority)

@@ -6,5 +6,7 @@ long.
 
 With `--burst`, a worker requests jobs one at a time. `burst.py` decides when the burst ends, and
 `postponed_steps.py` which delayed jobs it awaits.
-`source.py` hands out the jobs of either kind while slots are free.
+
+`source.py` hands out the jobs of either kind while slots are free, and retires the process at
+`--max-jobs` or `--max-memory`.
 """
