@@ -167,7 +167,8 @@ class QueueApi:
         """
 
         def checked(machine: StateMachine, now_ms: int, node: int, session: int) -> _T:
-            if (tube := request.tube_to_read) and not request.permissions.can_read(tube):
+            tube = request.tube_to_read
+            if tube is not None and not request.permissions.can_read(tube):
                 raise refuse(request.permissions, (Right.READ, tube))
             return query(machine, now_ms)
 
