@@ -7,6 +7,7 @@ Celery finds the backend through an entry point. Importing this package connects
 handlers. The transport in `raftd.kombu` also imports it, and works without the backend.
 
 Only a worker's main process finishes jobs. The pool runs the tasks, and returns their outcomes.
+`raftd/kombu/channel.py` then deletes an acknowledged job, and buries or requeues a rejected one.
 
 Read the files in this order:
 
