@@ -98,7 +98,11 @@ class PutBatch:
             with record_errors():
                 outcome = put.wait()
             if isinstance(outcome, RaftdError):
-                put.repeat()
+                try:
+                    put.repeat()
+                except Refused as error:  # its message says that no job was put
+                    error.add_note("Other tasks of the same group or batch may have been stored.")
+                    raise
             else:
                 rule_out_postponing()
             with suppress(ValueError):  # a signal handler has sent a message, and removed the put
