@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache, partial
+from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Any
 
@@ -99,9 +100,10 @@ class ForkedProcess:
 def start(arguments: list[str], is_hastened: bool = True, **popen: Any) -> Any:
     """Start a node for `LocalNode`. Unless `is_hastened`, it has the values of production.
 
-    A node with its own environment or limits needs a new process.
+    A node with its own environment, limits or source code needs a new process.
     """
-    if popen.keys() & {"env", "preexec_fn"}:
+    source = os.environ["PYTHONPATH"].split(os.pathsep)[0]
+    if popen.keys() & {"env", "preexec_fn"} or source != str(Path(__file__).parent.parent):
         return subprocess.Popen(arguments, **popen)
     output = popen["stdout"]
     with open(os.devnull, "rb") as nothing:
