@@ -48,6 +48,7 @@ def test_no_job_is_lost_after_a_restore(tmp_path, command):
                 run("recover", "--new-cluster")
             cluster.skewed_node = 1  # the outage is longer than the periods
             cluster.start(1)
+            cluster.leader()  # on a busy machine, a start takes longer than a publish waits
             producer.publish("new", routing_key="order.new", declare=[queue])
             assert connection.transport.raftd.session == session  # the number is issued again
             with pytest.raises(Unreachable, match="session"):
