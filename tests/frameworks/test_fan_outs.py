@@ -120,7 +120,7 @@ def test_tasks_are_stored_in_order(app, send):
 @pytest.mark.parametrize("room", [10, SIZE - 1])
 def test_full_tube_is_reported(app, raftd, send, room):
     raftd.set_policy(app.conf.task_default_queue, {"max_jobs": room})
-    with pytest.raises(TubeFull, match="Other tasks .* may have been stored"):
+    with pytest.raises(TubeFull, match=r"Other tasks .* may have been stored"):
         send(app, SIZE)
     assert take_numbers(app) == list(range(room))
     assert find_batch() is None
