@@ -79,6 +79,7 @@ USED = [
     ("raftd.celery.groups", "celery.canvas:group", ("_apply_tasks",)),
     ("raftd.celery.settings", "celery.app:defaults", ("_TO_OLD_KEY",)),
     ("raftd.celery.settlement", "celery.worker.request:Request", ("_on_ack",)),
+    ("raftd.celery.worker", "celery.worker.request:Request", ("_on_ack",)),
     ("raftd.celery.pools", "celery.concurrency.asynpool:AsynPool", ("_cache",)),
     ("raftd.celery.pools", "billiard.pool:ApplyResult", ("_write_to",)),
     ("raftd.celery.pools", "celery.concurrency.gevent:TaskPool", ("_pool",)),
