@@ -1,7 +1,7 @@
 """The subclass of Celery's request that settles a task's job at each way out of the pool.
 
 Celery creates a request for each received task, and the pool reports to it through callbacks. They
-run in the worker's main process: in the event loop for `prefork`, and otherwise beside the task.
+run in the worker's main process: in the event loop with `prefork`, else in the task's thread.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ class JobRequest(Request):
             if not isinstance(state.pool, prefork.TaskPool) and state.has_expired:
                 self._release()
                 if state.pool and state.pool.is_green:  # a greenlet would log any other exception
+                    # greenlet is optional, and has no type annotations.
                     from greenlet import GreenletExit  # type: ignore[import-untyped]
 
                     raise GreenletExit

@@ -1,4 +1,4 @@
-"""One attempt: the call of a function for a job, and the outcome that follows from it.
+"""The call of a worker function for a job, and the outcome of that attempt.
 
 `Attempt.conclude` decides whether the job is done, failed, snoozed or buried. `Attempt.report`
 sends that decision to the cluster, and `Attempt.log_outcome` logs it after the commit.

@@ -10,7 +10,7 @@ celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raf
 
 from kombu import Connection, Exchange, Queue  # noqa: E402
 
-from raftd.celery import remote_control  # noqa: E402
+from raftd.celery import remote_control  # noqa: E402 - requires Celery
 from raftd.client import Client, NotAuthorized  # noqa: E402
 from raftd.testing.local_cluster import LocalCluster  # noqa: E402
 from tests import forks  # noqa: E402

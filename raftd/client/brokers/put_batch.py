@@ -100,7 +100,7 @@ class PutBatch:
             if isinstance(outcome, RaftdError):
                 try:
                     put.repeat()
-                except Refused as error:  # its message says that no job was put
+                except Refused as error:  # the message refers only to this put
                     error.add_note("Other tasks of the same group or batch may have been stored.")
                     raise
             else:

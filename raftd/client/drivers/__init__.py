@@ -4,9 +4,9 @@ A driver provides the core with a connection and a timer. Decisions about retrie
 requests remain in the core, so the three clients behave alike. Only this package knows about the
 client's lock, its I/O thread, and its state after a fork or at the exit of the process.
 
-- `base.py`: what all drivers share, including a new session after a fork. Read it first.
+- `base.py`: the base class of the drivers, which renews the session after a fork. Read it first.
 - `thread.py`, `mailbox.py`, `polling.py`: the blocking client, `Client.shared`, and the exit.
 - `loop.py`, then `asyncio.py` or `twisted.py`: the clients in an event loop.
-- `handles.py`: what the jobs of all clients share, such as the outcome of `with job:`.
+- `handles.py`: the base classes of jobs and subscriptions, and the outcome of `with job:`.
 - `resolver.py`: the lookup of host names.
 """
