@@ -20,7 +20,7 @@ from tests.client.harness import url
 from tests.frameworks import backlog, upgrade
 from tests.frameworks.harness import start_workers
 from tests.paths import ROOT
-from tests.released.versions import RELEASED, extract_source
+from tests.released.versions import RELEASED, find_package
 
 for framework in backlog.CREATE:
     pytest.importorskip(framework, reason=f"requires pip install 'raftd[{framework}]'")
@@ -41,8 +41,8 @@ def read_level(cluster):
         return connection.send_request(StatusRequest(1)).reply.feature_level
 
 
-def test_released_workers_and_results_outlast_an_upgrade(tmp_path, tmp_path_factory, monkeypatch):
-    source = extract_source(LEVEL, tmp_path_factory.mktemp("released"))
+def test_released_workers_and_results_outlast_an_upgrade(tmp_path, monkeypatch):
+    source = find_package(LEVEL)
     released, current = os.pathsep.join(map(str, (source, ROOT))), str(ROOT)
 
     def run(path, *arguments):

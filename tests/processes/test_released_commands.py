@@ -15,7 +15,7 @@ from tests.processes.harness import ProcessCluster
 from tests.processes.mixed_cluster import make_environment
 from tests.released.record_program import VARIANTS, find_recorded, run_program
 from tests.released.structs import is_compatible
-from tests.released.versions import RELEASED, extract_source
+from tests.released.versions import RELEASED, find_package
 
 pytestmark = pytest.mark.load
 
@@ -53,8 +53,8 @@ class SourceCluster(ProcessCluster):
 
 
 @pytest.mark.parametrize("level", RELEASED)
-def test_current_commands_work_with_a_released_node(tmp_path, tmp_path_factory, level):
-    source = extract_source(level, tmp_path_factory.mktemp("released"))
+def test_current_commands_work_with_a_released_node(tmp_path, level):
+    source = find_package(level)
     with SourceCluster(tmp_path, source) as cluster:
         cluster.leader()
         assert f"{VERSIONS[level]} ({level})" in cluster.run(ROOT, "status")
@@ -70,8 +70,8 @@ def test_current_commands_work_with_a_released_node(tmp_path, tmp_path_factory, 
 
 
 @pytest.mark.parametrize("level", CLIENT_LEVELS)
-def test_released_commands_work_with_a_current_node(tmp_path, tmp_path_factory, monkeypatch, level):
-    source = extract_source(level, tmp_path_factory.mktemp("released"))
+def test_released_commands_work_with_a_current_node(tmp_path, monkeypatch, level):
+    source = find_package(level)
     with SourceCluster(tmp_path) as cluster:
         cluster.leader()
 
@@ -120,12 +120,10 @@ CORRECTIONS = {
     ],
 )
 @pytest.mark.parametrize("level", CLIENT_LEVELS)
-def test_released_program_gets_the_same_results(
-    tmp_path, tmp_path_factory, level, variant, client, node
-):
+def test_released_program_gets_the_same_results(tmp_path, level, variant, client, node):
     sources = {"current": ROOT}
     if "released" in (client, node):
-        sources["released"] = extract_source(level, tmp_path_factory.mktemp("released"))
+        sources["released"] = find_package(level)
     with SourceCluster(tmp_path, sources[node]) as cluster:
         url = "raftd://{}:{}".format(*cluster.address(1, "client"))
         output = run_program(sys.executable, level, variant, url, str(sources[client]))

@@ -15,7 +15,7 @@ from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import wait_for
 from tests.cli.harness import run
 from tests.processes.mixed_cluster import BODY, MixedCluster
-from tests.released.versions import RELEASED, extract_source
+from tests.released.versions import RELEASED, find_package
 
 #: Feature levels of the versions from which a rolling upgrade is supported.
 ROLLING_LEVELS = [level for level in RELEASED if level >= 6]
@@ -47,8 +47,8 @@ class Producer(threading.Thread):
 
 @pytest.mark.load
 @pytest.mark.parametrize("level", ROLLING_LEVELS)
-def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, tmp_path_factory, level):
-    released = extract_source(level, tmp_path_factory.mktemp("released"))
+def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, level):
+    released = find_package(level)
     jobs = ClientWorkload(pause_s=0.02)
     with MixedCluster(tmp_path, released) as cluster:
         cluster.leader()
@@ -104,11 +104,11 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, tmp_path_factory, 
 
 
 @pytest.mark.load
-def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path, tmp_path_factory):
+def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path):
     def connect(node):
         return Client("raftd://{}:{}".format(*cluster.address(node, "client")))
 
-    cluster = MixedCluster(tmp_path, extract_source(6, tmp_path_factory.mktemp("released")))
+    cluster = MixedCluster(tmp_path, find_package(6))
     cluster.is_released |= {1: False, 2: False}
     with cluster:
         cluster.leader()
@@ -121,8 +121,8 @@ def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path, tmp_path
 
 
 @pytest.mark.load
-def test_cluster_of_the_first_release_is_upgraded_by_a_full_restart(tmp_path, tmp_path_factory):
-    source = extract_source(1, tmp_path_factory.mktemp("first"))
+def test_cluster_of_the_first_release_is_upgraded_by_a_full_restart(tmp_path):
+    source = find_package(1)
     with MixedCluster(tmp_path, source) as cluster:
         cluster.leader()
         client = cluster.client(1)

@@ -22,7 +22,7 @@ from tests.recipes.operated_cluster import (
     quote,
 )
 from tests.recipes.service_cluster import USER, run_service
-from tests.released.versions import RELEASED, extract_source
+from tests.released.versions import RELEASED, find_package
 
 pytestmark = pytest.mark.load
 
@@ -161,8 +161,8 @@ class UpgradedCluster(OperatedCluster):
 
 
 @pytest.fixture
-def old_cluster(tmp_path, tmp_path_factory):
-    source = extract_source(UpgradedCluster.level, tmp_path_factory.mktemp("released"))
+def old_cluster(tmp_path):
+    source = find_package(UpgradedCluster.level)
     with UpgradedCluster(tmp_path, source) as cluster:
         yield cluster
 

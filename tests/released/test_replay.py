@@ -19,7 +19,7 @@ from tests.paths import ROOT
 from tests.released.histories import History
 from tests.released.replica import Replica
 from tests.released.structs import is_compatible
-from tests.released.versions import RELEASED, extract_source
+from tests.released.versions import RELEASED, find_package
 
 pytestmark = pytest.mark.load
 
@@ -31,11 +31,9 @@ PART_ENTRIES = 40
 
 
 @pytest.fixture(scope="module")
-def replicas(tmp_path_factory):
+def replicas():
     """The state machine of each release by its level, and the current one."""
-    sources = {
-        level: extract_source(level, tmp_path_factory.mktemp("released")) for level in RELEASED
-    }
+    sources = {level: find_package(level) for level in RELEASED}
     replicas = {level: Replica(source) for level, source in sources.items()}
     replicas["current"] = Replica(ROOT)
     yield replicas

@@ -18,7 +18,7 @@ from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import wait_for
 from tests.client.harness import url
 from tests.processes.mixed_cluster import MixedCluster, make_environment
-from tests.released.versions import REPOSITORY, extract_source
+from tests.released.versions import REPOSITORY, find_package
 
 pytestmark = pytest.mark.load
 
@@ -79,8 +79,8 @@ def share_results(peers):
 
 
 @pytest.mark.parametrize("level", [8, 9, 10])
-def test_results_and_chords_are_shared_during_a_rolling_upgrade(tmp_path, tmp_path_factory, level):
-    source = extract_source(level, tmp_path_factory.mktemp("released"))
+def test_results_and_chords_are_shared_during_a_rolling_upgrade(tmp_path, level):
+    source = find_package(level)
     with MixedCluster(tmp_path, source) as cluster, ExitStack() as stack:
         cluster.leader()
         wait_for(lambda: has_level(cluster, level), WAIT_S)

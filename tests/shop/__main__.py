@@ -17,7 +17,7 @@ from tempfile import mkdtemp
 
 from raftd.lab.bench.report import pyplot
 from tests.paths import ROOT
-from tests.released.versions import RELEASED, extract_source
+from tests.released.versions import RELEASED, find_package
 from tests.shop.conditions import CONDITIONS, LOW_MEMORY_BYTES
 from tests.shop.deployment import Shop
 from tests.shop.soak import SETTINGS, Soak
@@ -54,8 +54,7 @@ def try_conditions(names, arguments):
     directory, started_s = create_directory(), time.monotonic()
     node_source = program_source = ROOT
     if arguments.released or "rolling-upgrade" in names:
-        (directory / "released").mkdir()
-        node_source = extract_source(max(RELEASED), directory / "released")
+        node_source = find_package(max(RELEASED))
         program_source = node_source if arguments.released else ROOT
     random = Random(f"{arguments.seed} {names}")
     settings = {"max_memory_bytes": LOW_MEMORY_BYTES} if "memory-limit" in names else {}
