@@ -7,7 +7,7 @@ job: it returns its verdict with the task's result, and the worker's main proces
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -98,12 +98,22 @@ def _completes_chord(task: Task) -> bool:
     return bool(task.request.chord) or task.name == "celery.chord_unlock"
 
 
+def _leads_to_chord(chain: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether a later step is a member of a chord, which fails if this task fails."""
+    return any(
+        "chord" in step.get("options", ())
+        or (step.get("subtask_type") == "chord" and _leads_to_chord([step["kwargs"]["body"] or {}]))
+        for step in chain
+    )
+
+
 def _task_started(sender: Task, **_: object) -> None:
     if sender.request.is_eager:
         return
     is_follow_up.set(True)  # a task from another broker can also store values in raftd
     if (attempt := _attempt.get()) is not None:
-        attempt.can_repeat = sender.acks_late and not _completes_chord(sender)
+        is_in_chord = _completes_chord(sender) or _leads_to_chord(sender.request.chain or ())
+        attempt.can_repeat = sender.acks_late and not is_in_chord
         current_attempt.set(attempt)
 
 
