@@ -25,6 +25,7 @@ from raftd.client.brokers.follow_ups import (
     persist,
     publish,
     record_errors,
+    record_result,
     report_unpublished,
     rule_out_postponing,
     set_attempt,
@@ -434,3 +435,4 @@ class RaftdResultBackend(ResultBackend):
             value = self.encoder.encode(result)
             ttl_s = check_ttl(float(ttl) / 1000)  # Dramatiq's Redis backend also accepts text
             persist(client, partial(store.set, message_key, value, ttl_s))
+        record_result()

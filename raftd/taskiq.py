@@ -40,6 +40,7 @@ from raftd.client.brokers.follow_ups import (
     name_action,
     persist_async,
     record_errors,
+    record_result,
     report_unpublished,
     rule_out_postponing,
     set_attempt,
@@ -588,3 +589,4 @@ class RaftdResultBackend(AsyncResultBackend):
         store = AsyncResultStore(client, self._namespace)
         call = partial(store.set, key, text.encode(), self._ttl_s)
         await persist_async(client, call)
+        record_result()

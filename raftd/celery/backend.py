@@ -32,6 +32,7 @@ from raftd.client.brokers.follow_ups import (
     current_attempt,
     name_action,
     persist,
+    record_result,
 )
 from raftd.client.brokers.kombu_errors import as_operational_errors
 from raftd.client.brokers.put_batch import flush_batch
@@ -248,6 +249,7 @@ class RaftdBackend(KeyValueStoreBackend):
         ttl_s = self.expires if own is None else self.prepare_expires(own)
         store = partial(self._values.set, is_final=state in states.READY_STATES)
         self._persist(partial(store, key.decode(), ensure_bytes(value), ttl_s or None))
+        record_result()
 
     def delete(self, key: bytes) -> None:
         self._persist(partial(self._values.delete, key.decode()))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 import time
+from contextvars import copy_context
 from functools import partial
 
 import pytest
@@ -14,7 +15,8 @@ dramatiq = pytest.importorskip("dramatiq", reason="requires pip install 'raftd[d
 from dramatiq.middleware import ShutdownNotifications, TimeLimit  # noqa: E402
 from dramatiq.results import ResultFailure, ResultMissing, Results, ResultTimeout  # noqa: E402
 
-from raftd.client import Refused, TooLarge  # noqa: E402
+from raftd.client import OverQuota, Refused, TooLarge  # noqa: E402
+from raftd.client.brokers.follow_ups import TaskAttempt, current_attempt, persist  # noqa: E402
 from raftd.dramatiq import RaftdBroker, RaftdResultBackend  # noqa: E402
 from raftd.testing.local_cluster import wait_for  # noqa: E402
 from tests.client.harness import SHORT_TIME_LIMIT, wait_for_states  # noqa: E402
@@ -451,6 +453,30 @@ def test_message_without_room_is_postponed_unless_it_has_sent_others(
     dramatiq.pipeline([first.message(), step.message()], broker=broker).run()
     job = wait_for(lambda: [job for job in raftd.find(tube) if job.error], WAIT_MS / 1000)[0]
     assert ("TubeFull" in job.error, job.attempts) == (True, attempts)
+
+
+@pytest.mark.parametrize("use", ["result", "message"])
+def test_message_that_has_used_its_quota_waits_for_it(node_url, monkeypatch, use):
+    monkeypatch.setattr("raftd.client.brokers.follow_ups.ROOM_TIMEOUT_S", 0)
+    broker, replies = RaftdBroker(node_url), [OverQuota("debt")] * 3
+
+    def put():
+        if replies:
+            raise replies.pop()
+
+    def attempt():
+        current_attempt.set(TaskAttempt())
+        with pytest.raises(OverQuota):
+            persist(broker.client, put)
+        actor = dramatiq.actor(print, broker=broker, queue_name=f"quota-{use}")
+        if use == "result":
+            RaftdResultBackend(node_url).store_result(actor.message(), 1, 1_000)
+        else:
+            actor.send()
+        persist(broker.client, put)
+
+    copy_context().run(attempt)
+    assert not replies
 
 
 @pytest.mark.parametrize("max_retries", [0, 1])

@@ -34,6 +34,7 @@ from raftd.client.errors import (
     Draining,
     KeyReused,
     NotFound,
+    OverQuota,
     RaftdError,
     describe_error,
 )
@@ -59,10 +60,20 @@ class TaskAttempt:
     #: Whether a lack of room postpones the task without a failure. Only the limit on its attempts
     #: stops a task that raises its own error, or that duplicates messages each time.
     can_postpone: bool = True
+    has_stored_result: bool = False
 
     def waits_after(self, error: RaftdError) -> bool:
         """Return whether a request is repeated after `error`."""
         return is_temporary(error)
+
+    def stops_waiting_for(self, error: RaftdError) -> bool:
+        """Return whether the task runs again instead of waiting long for room.
+
+        A task that has used its quota waits for it, because each attempt would use it up again.
+        """
+        if isinstance(error, OverQuota) and (self.has_stored_result or not self.can_postpone):
+            return False
+        return isinstance(error, NO_ROOM_ERRORS) and self.can_repeat
 
 
 #: The attempt that is running in this thread or asyncio task.
@@ -129,6 +140,12 @@ def rule_out_postponing() -> None:
         attempt.can_postpone = False
 
 
+def record_result() -> None:
+    """Record that the current attempt has stored a result or a state."""
+    if (attempt := current_attempt.get()) is not None:
+        attempt.has_stored_result = True
+
+
 @contextmanager
 def record_errors() -> Iterator[None]:
     """Record an exception as a publish error of the current attempt, and raise it again."""
@@ -153,7 +170,7 @@ class _Backoff:
         attempt = current_attempt.get()
         if attempt is None or not attempt.waits_after(error) or internal.is_closed(self._client):
             raise error
-        if isinstance(error, NO_ROOM_ERRORS) and attempt.can_repeat:
+        if attempt.stops_waiting_for(error):
             now_s = time.monotonic()
             self._room_until_s = min(self._room_until_s, now_s + ROOM_TIMEOUT_S)
             if now_s >= self._room_until_s:
