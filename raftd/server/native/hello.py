@@ -77,8 +77,9 @@ class HelloProtocol(ClientConnection):
             self._level = hello.level
             if hello.user_token or hello.password:
                 self.session.login = await self._log_in(hello)
-            elif self.session.login is not None and self.node.has_users:
-                await self._check_certificate(hello, self.session.login)
+            elif self.node.has_users and (login := self._find_certificate_login()):
+                self.session.login = login
+                await self._check_certificate(hello, login)
             if self.is_unauthenticated():
                 self._refuse(LOGIN_FAILED, AdminOutcome.NOT_AUTHORIZED, "not-authenticated")
             elif hello.session_token:
@@ -93,6 +94,10 @@ class HelloProtocol(ClientConnection):
         except AdminRefused as refused:
             self.session.login = None
             self._refuse(refused.result.text, refused.result.outcome)
+
+    def _find_certificate_login(self) -> Login | None:
+        """Return the login, even if it lacked a slot. A session can free its former slot."""
+        return self.session.login or self.authentication.by_certificate(self.transport)
 
     def _check_hello(self, hello: w.SessionHello) -> None:
         """Raise FrameError if the hello is invalid."""
@@ -176,7 +181,7 @@ class HelloProtocol(ClientConnection):
         self.refused("connection quota exceeded", login, "over-quota")
         self._refuse(
             "the user has reached the maximum number of connections to this node",
-            AdminOutcome.NOT_AUTHORIZED,
+            AdminOutcome.BUSY,  # another node may have a free slot
             counted_as=None,
         )
         return False

@@ -11,12 +11,14 @@ from twisted.internet.task import Clock
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 
 from raftd.common.passwords import hash_token
+from raftd.errors import HelloRefused
 from raftd.jobs.handlers import operation_table
 from raftd.limits import CLIENT_HELLO_TIMEOUT_S
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import Grant, Right
+from raftd.server.auth.authentication import Authentication
 from raftd.server.client_limits import (
     LOGIN_TIMEOUT_S,
     MAX_REFUSAL_LINES,
@@ -124,6 +126,19 @@ def test_exceeded_connection_quota_is_counted_once(listeners):
     assert listeners.limiter[1].refusals == {
         (listener, "over-quota"): 1 for listener in ("line", "client", "http")
     }
+
+
+@pytest.mark.parametrize("session", [b"", b"s" * 16])
+def test_certificate_beyond_the_connection_quota_may_try_another_node(
+    listeners, monkeypatch, session
+):
+    change_access(listeners, TOKEN, g.SetQuota("guest", g.Quota(connections=1)))
+    login = g.Login("certificate", "guest")
+    monkeypatch.setattr(Authentication, "by_certificate", lambda self, transport: login)
+    listeners.client().send(w.encode_hello(w.SessionHello("sim", b"")), 100)
+    data = listeners.client().send(w.encode_hello(w.SessionHello("sim", session)), 200)
+    with pytest.raises(HelloRefused, match="maximum number of connections"):
+        w.decode_attached_hello(data[4:])
 
 
 def test_missing_hello_and_missing_credentials_are_counted(listeners):
