@@ -32,6 +32,7 @@ from raftd.client import (
     NotAuthorized,
     Refused,
     Stats,
+    TubeFull,
     Unreachable,
     internal,
 )
@@ -493,12 +494,30 @@ class Channel(virtual.Channel):
             lifetime, ttl_s = Lifetime(False, expires_s), None
         previous = self.connection.lifetimes.get(queue, Lifetime())
         self.connection.lifetimes[queue] = lifetime  # `find_tube` depends on it
-        is_new = self._declare(self._find_timeout(), self.find_tube(queue), lifetime, ttl_s)
-        self.connection.lifetimes[queue] = lifetime._replace(session=self._transport.session)
+        is_new, lifetime = self._try_to_declare(self.find_tube(queue), lifetime, ttl_s)
+        self.connection.lifetimes[queue] = lifetime
         if is_new or previous.session != self._transport.session:
             self.state.queue_bindings_delete(queue)  # otherwise, kombu would not bind it again
         if is_exclusive and is_new:  # an existing queue may be in use
             self._exclusive.add(queue)
+
+    def _try_to_declare(
+        self, tube: str, lifetime: Lifetime, ttl_s: float | None = None
+    ) -> tuple[bool, Lifetime]:
+        """Declare a tube. Return whether it is new, and its lifetime with the declaring session.
+
+        A worker starts even if the tube lacks room, because only workers can make room.
+        """
+        try:
+            is_new = self._declare(self._find_timeout(), tube, lifetime, ttl_s)
+        except TubeFull as error:
+            if not celery_worker_created.is_set() or current_attempt.get() is not None:
+                raise
+            log.warning("could not declare %s, so this worker can miss messages: %s", tube, error)
+            if not lifetime.is_temporary:
+                return False, lifetime  # without a session, the next publish declares it
+            is_new = False
+        return is_new, lifetime._replace(session=self._transport.session)
 
     def _declare(
         self, timeout_s: float | None, tube: str, lifetime: Lifetime, ttl_s: float | None = None
@@ -531,12 +550,11 @@ class Channel(virtual.Channel):
         # Consumers do not renew a binding's lease, so the session must keep the binding alive.
         lifetime = Lifetime(True) if is_temporary else Lifetime(bool(expires_s), expires_s)
         tube = binding_tube(exchange, routing_key, self._own_name(queue))
-        persist(self._client, partial(self._declare, self._find_timeout(), tube, lifetime))
+        _, lifetime = persist(self._client, partial(self._try_to_declare, tube, lifetime))
         if not is_temporary:
             routes, kind = self._transport.routes, self.typeof(exchange).type
             if declared := self.connection.lifetimes.get(queue):
                 routes.add(exchange, queue, to_tube(queue), declared, self._client, kind)
-            lifetime = lifetime._replace(session=self._transport.session)
             routes.add(exchange, queue, tube, lifetime, self._client, kind)
 
     def typeof(self, exchange: str, default: str = "direct") -> ExchangeType:

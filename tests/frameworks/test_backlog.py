@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 import pytest
 import yaml
 
-from raftd.client import Client, ResultGone, TubeFull
+from raftd.client import Client, MemoryFull, ResultGone, TubeFull
 from raftd.client.brokers.result_store import ResultStore
 from raftd.testing.local_cluster import LocalCluster, LocalError, wait_for
 from tests.client.harness import url
@@ -82,6 +82,20 @@ def test_backlog_drains_at_the_memory_limit(tmp_path):
                     ids += queue.put_many("filler", [""] * 50)
             queue.delete_many(ids[: len(ids) // 8])
         drain(cluster, produce(cluster, None))
+
+
+def test_workers_start_without_room_for_new_tubes(tmp_path):
+    with LocalCluster(tmp_path, 1, max_memory_bytes=MAX_MEMORY_BYTES) as cluster:
+        cluster.leader()
+        expected = produce(cluster, 10)
+        with Client(url(cluster)) as queue:
+            with suppress(TubeFull):
+                while True:
+                    queue.put_many("filler", [""] * 50)
+            with pytest.raises(MemoryFull):
+                list(map(queue.declare, map(str, range(1_000))))
+        drain(cluster, expected)
+    assert "could not declare" in (tmp_path / "celery.log").read_text()
 
 
 def test_backlog_drains_with_low_disk_space(tmp_path):

@@ -107,13 +107,11 @@ def _explain_no_space(operation: object, reply: r.OutOfMemory) -> Refused:
             return kind(f"cannot put jobs: {ALLOWANCE_USED_UP}, or the user may not work: {cause}")
         case operations.Put() | operations.RunSchedule():
             return kind(f"cannot put jobs: {cause}")
-        case operations.SetSchedule():
-            return kind(f"nothing was changed: {cause}")
         case operations.DeleteAndPut(job=(id, _)):
             return kind(f"job {id} was not deleted, and no successor was put: {used_up}")
         case operations.Delete():
             return kind(f"cannot store the result: {used_up}")
-    return Refused(f"nothing was changed: {cause}")
+    return kind(f"nothing was changed: {cause}")
 
 
 def check(operation: operations.Operation | operations.Unique) -> None:
