@@ -210,3 +210,30 @@ def test_patched_call_of_gevent_can_block_the_loop(handlers, queue, workers):
     wait_for(lambda: are_deleted(queue, id) or workers.notes().count("begun") > 1, 20)
     status, log = workers.stop(process)
     assert (status, workers.notes().count("begun")) == (0, 1), log
+
+
+SHARED_TASK = """
+requests, helpers = asyncio.Queue(), []
+
+async def serve():
+    await block(await requests.get())
+
+async def delegate(job):
+    if not helpers:
+        return helpers.append(asyncio.create_task(serve()))
+    requests.put_nowait(600)
+    await helpers[0]
+"""
+
+
+@pytest.mark.load
+def test_loop_is_hung_in_a_task_that_a_finished_job_has_started(handlers, queue, workers):
+    handlers.write_text(HANDLERS + SHARED_TASK)
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    queue.put(workers.tube, "first")
+    queue.put(workers.tube, "hung", time_limit=0.5)
+    later = queue.put(workers.tube, "later")
+    tubes = f"{workers.tube}=handlers:delegate", f"{workers.tube}.other=handlers:freeze"
+    options = "--url", workers.url, "--stop-timeout", "0"
+    workers.processes.append(Worker(*tubes, *options, cwd=workers.directory))
+    assert queue.wait(later, 20).outcome == "done"

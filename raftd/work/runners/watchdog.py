@@ -114,6 +114,7 @@ class Watchdog:
             # Tasks and callbacks inherit the context of the function that has started them.
             if frame.f_code is asyncio.Handle._run.__code__:
                 owner = frame.f_locals["self"]._context.get(current_attempt)
-                if isinstance(owner, FunctionAttempt):
-                    return [attempt for attempt in running if attempt.job is owner.job]
+                job = owner.job if isinstance(owner, FunctionAttempt) else None
+                if owners := [attempt for attempt in running if attempt.job is job]:
+                    return owners
         return [attempt for attempt in running if attempt.task is self._task] or running
