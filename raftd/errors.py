@@ -14,6 +14,11 @@ UNDECODABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 ADVICE = "Do not restore an older copy of the directory; see `raftd docs repairs`"
 
 
+def reduce_error(error: BaseException) -> tuple[object, ...]:
+    """Implement `__reduce__` for an exception whose constructor does not accept its `args`."""
+    return type(error).__new__, (type(error), *error.args), vars(error)
+
+
 class RaftdError(Exception):
     """Base class for raftd exceptions. Their messages are shown to users."""
 
@@ -28,6 +33,8 @@ class NotLeader(RaftdError):
     def __init__(self, leader: int) -> None:
         super().__init__(f"the leader is node {leader}" if leader else "no leader is known")
         self.leader = leader
+
+    __reduce__ = reduce_error
 
 
 class Overloaded(RaftdError):

@@ -11,6 +11,7 @@ from traceback import walk_tb
 
 from raftd.client.retry import Duration, to_seconds
 from raftd.common.exit_signals import STOP_SIGNALS
+from raftd.errors import reduce_error
 
 
 def _check_delay(delay: Duration) -> float:
@@ -26,6 +27,8 @@ class Snooze(Exception):
         self.seconds = _check_delay(seconds)
         super().__init__(f"retry in {self.seconds:g} s")
 
+    __reduce__ = reduce_error
+
 
 class Retry(Exception):
     """A failed attempt, with an optional `error`. The job is retried after `seconds`."""
@@ -34,6 +37,8 @@ class Retry(Exception):
         self.seconds = _check_delay(seconds)
         self.error = error
         super().__init__(str(error) or f"retry in {self.seconds:g} s")
+
+    __reduce__ = reduce_error
 
 
 class Bury(Exception):
