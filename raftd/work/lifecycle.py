@@ -130,6 +130,7 @@ class Lifecycle:
         attempt.reservation.has_slot = False
         self.source.check_memory()
         self._send(attempt)
+        self.source.return_credit(attempt)
         if self.control.events.qsize() < _MAX_UNLOGGED:
             self.source.free_slot()
         else:

@@ -237,3 +237,28 @@ def test_loop_is_hung_in_a_task_that_a_finished_job_has_started(handlers, queue,
     options = "--url", workers.url, "--stop-timeout", "0"
     workers.processes.append(Worker(*tubes, *options, cwd=workers.directory))
     assert queue.wait(later, 20).outcome == "done"
+
+
+DELETING = """
+import tasks
+from raftd.client.core import pending_requests
+
+pending_requests._TICK_S = 600  # the next job must not depend on the client's timer
+
+def work(job):
+    job.delete()
+    tasks.work(job)
+"""
+
+
+def test_job_that_its_handler_has_deleted_is_replaced_when_the_handler_ends(
+    handlers, queue, workers
+):
+    handlers.write_text(DELETING)
+    _, waiting = queue.put_many(workers.tube, ["wait 1", "next"])
+    workers.start("handlers:work")
+    workers.wait_for("begun wait 1")
+    queue.put(f"{workers.tube}.other", "")  # its commit follows that of any credit
+    assert queue.peek(waiting).state == "ready"
+    workers.note("go 1")
+    workers.wait_for("done next")

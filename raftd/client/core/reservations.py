@@ -124,7 +124,7 @@ class Reservation(msgspec.Struct, eq=False):
         self.timed_out |= now_s >= self.limit_s - _TIME_LIMIT_SLACK_S
 
     def withhold_credit(self) -> None:
-        """Keep the credit of a lost job until its handler has ended."""
+        """Keep the credit of a finished or lost job until its handler has ended."""
         subscription = self.subscription
         if self.has_slot and subscription is not None and self not in subscription.lost_jobs:
             subscription.lost_jobs.append(self)
@@ -173,7 +173,8 @@ class Subscription:
         self.is_concurrency_fixed = False
         #: Number of jobs that the program has received and not finished.
         self.delivered = 0
-        #: Lost jobs that still have their slots. A job that replaced them could not start.
+        #: Jobs that have lost their reservations, for any reason, and still have their slots. A job
+        #: that replaced them could not start.
         self.lost_jobs: list[Reservation] = []
         #: Whether the time limit of a job starts when the program receives it.
         self.auto_start = True
@@ -354,6 +355,7 @@ class ReservedJobs(Requests):
         else:
             self.submit(operation, now_s, deadline_s, reply_received)
         if is_first:  # operations are applied in order, so the credit need not wait for the reply
+            reservation.withhold_credit()
             self._job_finished(reservation)
         self._send(now_s)
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Callable
+from functools import partial
 from itertools import count
 from math import inf
 
 from raftd.client import Client, Job, Jobs, internal
 from raftd.client.core.core import Core
+from raftd.client.core.reservations import Subscription
 from raftd.system.memory import measure_own_peak_bytes
 from raftd.work.control import CHECK_INTERVAL_S
 from raftd.work.heartbeat import Heartbeat
@@ -85,6 +87,12 @@ class JobSource:
                 self.stop()
             return job
 
+    def return_credit(self, attempt: Attempt) -> None:
+        """Ask for the next job if the reservation of `attempt` has ended before its function."""
+        subscription = attempt.reservation.subscription
+        if subscription is not None and attempt.reservation in subscription.lost_jobs:
+            internal.run_in_core(self._client, partial(_return_credit, subscription))
+
     def free_slot(self) -> None:
         self._free_slots.put(None)
         self._on_change()
@@ -135,3 +143,9 @@ class JobSource:
 
     def _count_reserved(self, slots: int) -> int:
         return slots + self._options.prefetch - self._options.concurrency
+
+
+def _return_credit(subscription: Subscription, core: Core, now_s: float) -> None:
+    subscription.return_withheld_credit()
+    if not (subscription.ready or subscription.is_closed):  # otherwise, credit can be collected
+        core.set_prefetch(subscription, subscription.prefetch, now_s)

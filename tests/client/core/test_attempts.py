@@ -118,3 +118,17 @@ def test_lost_job_keeps_its_credit_while_it_has_a_slot():
     first.has_slot = False
     peer.later(0.05)
     assert [flow.credit for flow in peer.operations()] == [1]
+
+
+@pytest.mark.parametrize("operation", [o.Delete([(1, 1)]), o.Release([(1, 1)])])
+def test_finished_job_keeps_its_credit_while_it_has_a_slot(operation):
+    peer = Subscriber(job(1))
+    reservation = peer.take()
+    reservation.has_slot = True
+    peer.operations()
+    peer.core.finish(reservation, operation, peer.now_s, 100, lambda result: None)
+    peer.later(0.05)
+    assert peer.operations() == [operation]
+    reservation.has_slot = False
+    peer.later(0.05)
+    assert [flow.credit for flow in peer.operations()] == [1]
