@@ -30,7 +30,7 @@ DUMP_SIGNAL = signal.SIGVTALRM
 IMPORT_STACK_SIGNAL = signal.SIGURG
 #: Seconds between heartbeats.
 _BEAT_INTERVAL_S = 0.5
-_STDERR = 2
+STDERR = 2
 
 
 class ChildProcess:
@@ -46,8 +46,8 @@ class ChildProcess:
         #: Lets the subprocesses of the functions outlive this process.
         self.spare_subprocesses: Callable[[], None] = lambda: None
         signal_at_death_of_parent(signal.SIGKILL)
-        faulthandler.register(DUMP_SIGNAL, _STDERR, chain=True)
-        faulthandler.register(IMPORT_STACK_SIGNAL, _STDERR)
+        faulthandler.register(DUMP_SIGNAL, STDERR, chain=True)
+        faulthandler.register(IMPORT_STACK_SIGNAL, STDERR)
 
     def guard_subprocesses(self) -> None:
         """Have the subprocesses of the functions killed when this process ends. Linux only."""

@@ -19,9 +19,9 @@ from raftd.system.memory import PROC, measure_machine_bytes, measure_peak_bytes
 from raftd.work.child_process import (
     DUMP_SIGNAL,
     IMPORT_STACK_SIGNAL,
+    STDERR,
     ChildProcess,
     run_child,
-    write_error,
 )
 from raftd.work.heartbeat import FreezeDetector, Heartbeat
 from raftd.work.options import EXIT_TIMEOUT_S, WorkOptions
@@ -41,6 +41,8 @@ _MAX_WAIT_S = 0.5
 _SHUTDOWN_TIMEOUT_S = 2 * EXIT_TIMEOUT_S
 #: Seconds that a process has to print its stacks before it receives SIGKILL.
 _DUMP_TIMEOUT_S = 2.0
+#: Seconds after which a log message is dropped, so that it cannot delay a deadline.
+_LOG_TIMEOUT_S = 0.25
 #: Exit status for a usage error. Restarting would not help, so all workers are stopped.
 USAGE_STATUS = 2
 #: Signals for which the application may have installed handlers.
@@ -68,6 +70,10 @@ class _Child:
         self.is_replaced = False
         #: Whether it has started while a predecessor was still running.
         self.is_early = bool(lineage)
+
+
+def _time_out(number: int, frame: FrameType | None) -> None:
+    raise TimeoutError
 
 
 def _count_used_slots(children: Iterable[_Child]) -> int:
@@ -258,11 +264,20 @@ class Processes:
 
     @staticmethod
     def _log(text: str) -> None:
-        """Print `text` in the log format.
+        """Print `text` in the log format, unless the reader of the log has stalled.
 
         The parent leaves logging unconfigured so that worker functions can configure it themselves.
         """
-        write_error(f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 raftd.work[{os.getpid()}]: {text}")
+        line = f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 raftd.work[{os.getpid()}]: {text}\n"
+        # A thread would be unsafe beside `fork`, and O_NONBLOCK would affect the other processes.
+        former = signal.signal(signal.SIGALRM, _time_out)
+        with suppress(OSError):
+            timer = signal.setitimer(signal.ITIMER_REAL, _LOG_TIMEOUT_S)
+            try:
+                os.write(STDERR, line.encode(errors="backslashreplace"))
+            finally:
+                signal.setitimer(signal.ITIMER_REAL, *timer)
+        signal.signal(signal.SIGALRM, former or signal.SIG_DFL)
 
     def _start(self, lineage: list[_Child]) -> None:
         with suppress(OSError):

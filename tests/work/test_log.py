@@ -1,8 +1,11 @@
-"""The log of a worker survives the logging configuration of the application."""
+"""A worker and its log survive the application's logging configuration, and a stalled reader."""
 
 from __future__ import annotations
 
 import pytest
+
+from raftd.testing.local_cluster import wait_for
+from tests.work.harness import has_exited
 
 HANDLERS = """
 import io, logging.config
@@ -71,3 +74,13 @@ def test_application_can_disable_a_logger(queue, workers):
     log = run(workers, queue, at_import="logging.getLogger('raftd.work').disabled = True")
     assert "it broke" not in log
     assert "message of the client" in log
+
+
+@pytest.mark.load
+def test_supervisor_kills_a_process_although_the_log_is_not_read(queue, workers):
+    """The write holds the GIL."""
+    write = "__import__('ctypes').PyDLL(None).write(2, bytes(1 << 20), 1 << 20)"
+    queue.put(workers.tube, f"note(str(os.getpid())), {write}", time_limit=0.5)
+    workers.start("tasks:evaluate", "--stop-timeout", "0")
+    pid = int(wait_for(workers.notes, 20))
+    wait_for(lambda: has_exited(pid), 20, "the process is killed")

@@ -55,7 +55,7 @@ def test_stop_signal_that_is_delivered_twice_counts_once(monkeypatch):
     assert received == [0, 0.02, 0.5]
 
 
-def test_supervisor_retries_if_a_fork_fails_while_processes_run(monkeypatch, capsys):
+def test_supervisor_retries_if_a_fork_fails_while_processes_run(monkeypatch, capfd):
     monkeypatch.setattr(os, "fork", Mock(side_effect=BlockingIOError("too many processes")))
     processes, lineage = supervisor.Processes(0, Mock(), Mock(concurrency=1)), []
     processes._running[1] = Mock()
@@ -65,7 +65,7 @@ def test_supervisor_retries_if_a_fork_fails_while_processes_run(monkeypatch, cap
     finally:
         assert signal.pthread_sigmask(signal.SIG_SETMASK, mask) == mask
     assert [pending for _, pending in processes._starts] == [lineage]
-    assert "too many processes" in capsys.readouterr().err
+    assert "too many processes" in capfd.readouterr().err
     processes._running.clear()
     with pytest.raises(BlockingIOError):
         processes._start(lineage)
