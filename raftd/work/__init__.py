@@ -11,7 +11,7 @@ the outcome. Attempts and delays are stored in the cluster, so a worker has no s
 
 A function can block, so nothing that keeps a job reserved or enforces a deadline shares its thread.
 The client's thread keeps the session. The *control thread* (`control.py`, `worker.py`) handles
-deadlines, signals and the log, and never waits for the cluster. `runners/` calls the functions:
+deadlines and signals, and never waits for the cluster or the log. `runners/` calls the functions:
 ordinary ones in threads, and `async def` functions and commands (`commands/`) in an event loop. A
 runner sends an outcome itself, before the next function can block or crash the process.
 

@@ -6,11 +6,9 @@ import faulthandler
 import os
 import select
 import signal
-import sys
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
@@ -21,7 +19,7 @@ from raftd.system.processes import signal_at_death_of_parent
 from raftd.work.commands.guard import Guard
 from raftd.work.control import start_daemon
 from raftd.work.heartbeat import Heartbeat
-from raftd.work.options import EXIT_TIMEOUT_S, exit_later, exit_now
+from raftd.work.options import EXIT_TIMEOUT_S, exit_later, exit_now, write_error
 from raftd.work.signals import request_stop
 
 #: The signal that makes a process print the stacks of its threads and die, even without the GIL.
@@ -97,13 +95,3 @@ def run_child(run: Callable[[ChildProcess], int], child: ChildProcess) -> NoRetu
     # Exit normally, so that exit handlers run, such as the one that exports spans.
     exit_later(EXIT_TIMEOUT_S, 0)
     raise SystemExit(0)
-
-
-def write_error(text: str) -> None:
-    """Write `text` and a line end to standard error, which all processes of a worker share.
-
-    With unbuffered output, `print` writes twice, and another process can write in between.
-    """
-    with suppress(OSError):  # the workers do not depend on a reader of the log
-        sys.stderr.write(f"{text}\n")
-        sys.stderr.flush()

@@ -18,6 +18,7 @@ from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import WorkOptions
 from raftd.work.outcome import Attempt
 from raftd.work.reserving.source import JobSource
+from raftd.work.runners.log_writer import LogWriter
 from raftd.work.stuck_calls import AbandonedCalls
 
 #: Number of outcomes waiting to be logged at which the worker takes no further jobs.
@@ -49,7 +50,12 @@ class Lifecycle:
     """The open attempts of a process. Runners and the control thread share this object."""
 
     def __init__(
-        self, client: Client, options: WorkOptions, heartbeat: Heartbeat, control: ControlLoop
+        self,
+        client: Client,
+        options: WorkOptions,
+        heartbeat: Heartbeat,
+        control: ControlLoop,
+        log_writer: LogWriter,
     ) -> None:
         self.options = options
         self.control = control
@@ -58,6 +64,7 @@ class Lifecycle:
         #: Exceptions that have ended a runner. The control thread raises the first.
         self.errors: list[BaseException] = []
         self._heartbeat = heartbeat
+        self._log_writer = log_writer
         self._failures = FailureLog(client, control)
         self._lock = threading.RLock()
         self._phases: dict[Attempt, Phase] = {}
@@ -131,10 +138,10 @@ class Lifecycle:
         self.source.check_memory()
         self._send(attempt)
         self.source.return_credit(attempt)
-        if self.control.events.qsize() < _MAX_UNLOGGED:
+        if self.control.events.qsize() + len(self._log_writer) < _MAX_UNLOGGED:
             self.source.free_slot()
         else:
-            self.control.post(self.source.free_slot)
+            self.control.post(self._log_writer.post, self.source.free_slot)
 
     def _send(self, attempt: Attempt) -> None:
         on_reply = partial(self.control.post, self._outcome_reported, attempt)
@@ -154,7 +161,8 @@ class Lifecycle:
         elif attempt.drop_result(problem):
             attempt.job.delete(wait=False)
         elif self._phases.pop(attempt, None):
-            if attempt.log_outcome(problem, self.options.log_tracebacks):
+            log_outcome = partial(attempt.log_outcome, problem, self.options.log_tracebacks)
+            if attempt.context.run(log_outcome) if attempt.context else log_outcome():
                 self._failures.add(attempt.job)
             self.source.job_ended(attempt)
             if (reservation := attempt.reservation).repeats_delete:

@@ -7,18 +7,22 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from inspect import iscoroutinefunction
 from typing import Any, NoReturn
 
 import msgspec
 
 log = logging.getLogger("raftd.work")
+LOGGERS = ("raftd.work", "raftd.client", "raftd.django")
 
 #: How long a worker keeps trying to report a result while no node is reachable. The timeout is
 #: generous because the job runs again if its result is never reported.
 REPORT_TIMEOUT_S = 86_400.0
 #: Maximum time in seconds for the remaining tasks, threads and exit handlers of a child process.
 EXIT_TIMEOUT_S = 10.0
+#: Maximum time in seconds to flush the log and the output, whose readers can have stalled.
+_FLUSH_TIMEOUT_S = 5.0
 
 #: A function that processes a `Job`, or an `async def` function that processes an `AsyncJob`.
 JobFunction = Callable[[Any], Any]
@@ -69,7 +73,19 @@ def exit_later(delay_s: float, status: int) -> None:
 def exit_now(status: int) -> NoReturn:
     """Exit without waiting for running threads and tasks."""
     try:
+        with suppress(RuntimeError):  # no thread can start while Python shuts down
+            threading.Timer(_FLUSH_TIMEOUT_S, os._exit, (status,)).start()
         logging.shutdown()
         sys.stdout.flush()
     finally:  # the output can be a broken pipe, or a file on a full disk
         os._exit(status)
+
+
+def write_error(text: str) -> None:
+    """Write `text` and a line end to standard error, which all processes of a worker share.
+
+    With unbuffered output, `print` writes twice, and another process can write in between.
+    """
+    with suppress(OSError):  # the workers do not depend on a reader of the log
+        sys.stderr.write(f"{text}\n")
+        sys.stderr.flush()

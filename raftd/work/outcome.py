@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import Context
 from math import inf
 from random import SystemRandom
 from typing import Literal
@@ -99,6 +100,8 @@ class Attempt:
         self.outcome = AttemptOutcome("failed")
         #: The task of an `async def` function, while that function runs.
         self.task: asyncio.Task[object] | None = None
+        #: The variables of an `async def` function that has ended, for the filters of the log.
+        self.context: Context | None = None
         #: The thread of an ordinary function.
         self.thread: threading.Thread | None = None
         self._began_s: float | None = None

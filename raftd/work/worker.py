@@ -10,6 +10,7 @@ from raftd.work.control import CHECK_INTERVAL_S, ControlLoop, start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.lifecycle import Lifecycle, Phase
 from raftd.work.options import REPORT_TIMEOUT_S, Functions, WorkOptions, log
+from raftd.work.runners.log_writer import LogWriter
 from raftd.work.runners.tasks import TaskRunner
 from raftd.work.runners.threads import ThreadRunner
 from raftd.work.signals import handle_stop_signals
@@ -29,7 +30,10 @@ class JobWorker:
         functions: Functions,
         heartbeat: Heartbeat,
         loop: asyncio.AbstractEventLoop | None,
+        logs_in_loop: bool = False,
     ) -> None:
+        self._log_writer = LogWriter(loop if logs_in_loop else None)
+        self._is_log_stalled = False
         self._signals: list[int] = []
         self._control = control = ControlLoop()
         handle_stop_signals(lambda number: control.post(self._signals.append, number))
@@ -41,14 +45,15 @@ class JobWorker:
         )
         if loop is not None:  # like an AsyncClient, the loop calls the core without a thread switch
             internal.trust_main_thread(self.client)
-        self._lifecycle = lifecycle = Lifecycle(self.client, options, heartbeat, control)
+        lifecycle = Lifecycle(self.client, options, heartbeat, control, self._log_writer)
+        self._lifecycle = lifecycle
         self._tasks = TaskRunner(lifecycle, functions, loop) if loop else None
         self._threads = ThreadRunner(lifecycle, functions, self._tasks)
 
     @property
     def has_stuck_calls(self) -> bool:
-        """Whether a function, or a thread of a cancelled task, can prevent a normal exit."""
-        is_stuck = self._lifecycle.abandoned.is_any_stuck
+        """Whether a function, a cancelled task's thread or the log can prevent a normal exit."""
+        is_stuck = self._lifecycle.abandoned.is_any_stuck or self._is_log_stalled
         return is_stuck or (self._tasks is not None and self._tasks.has_stuck_calls)
 
     @property
@@ -89,7 +94,9 @@ class JobWorker:
     def _check(self) -> None:
         self._control.call_later(CHECK_INTERVAL_S, self._check)
         if self._tasks is not None:
-            self._tasks.watchdog.check()
+            (watchdog := self._tasks.watchdog).check()
+            if watchdog.is_blocked_for_long or (watchdog.is_blocked and self._signals):
+                self._log_writer.use_thread()
         for attempt in self._lifecycle.find(Phase.RUNNING):
             if attempt.stop_reason:
                 (self._tasks if self._tasks and not attempt.thread else self._threads).stop(attempt)
@@ -123,11 +130,21 @@ class JobWorker:
         replies: list[bool] = []
         # Post the reply, so that the outcomes that precede it are logged first.
         start_daemon(lambda: self._control.post(replies.append, internal.close(self.client)))
-        if self._lifecycle.is_drained and not self._has_failed:
-            # The client still has to commit the calls that functions have made with `wait=False`.
-            self._control.run_until(lambda: replies or self._signals)
-        self._control.run_until(lambda: replies, self._exit_step_s)
+        self._wait_at_exit(replies)  # the client first commits the calls with `wait=False`
         has_ended = any(replies)
         self._lifecycle.log_unfinished(has_ended)
         if not has_ended and not self._lifecycle and internal.has_unconfirmed_outcomes(self.client):
             log.warning("could not finish all jobs at exit, so they may run again")
+        written: list[bool] = []
+        self._log_writer.post(self._control.post, written.append, True)
+        self._wait_at_exit(written)
+        self._log_writer.use_thread()  # in case the loop is blocked
+        self._control.run_until(lambda: written, _FORCED_EXIT_STEP_S)
+        self._is_log_stalled = not written
+        self._log_writer.close()
+
+    def _wait_at_exit(self, results: list[bool]) -> None:
+        """Wait for a result. Only a worker that has finished its work has unlimited time."""
+        if self._lifecycle.is_drained and not self._has_failed:
+            self._control.run_until(lambda: results or self._signals)
+        self._control.run_until(lambda: results, self._exit_step_s)

@@ -22,7 +22,7 @@ def test_exit_is_limited_before_the_loop_waits_for_remaining_tasks(monkeypatch):
         finally:
             events.append("loop is closing")
 
-    def create_worker(options, functions, heartbeat, loop):
+    def create_worker(options, functions, heartbeat, loop, logs_in_loop):
         background.append(loop.create_task(linger()))
         return Mock(run=lambda: 0, has_stuck_calls=False)
 
@@ -38,6 +38,7 @@ def test_forced_exit_does_not_depend_on_standard_output(monkeypatch):
     stdout = Mock(flush=Mock(side_effect=BrokenPipeError))
     monkeypatch.setattr(options, "sys", Mock(stdout=stdout))
     monkeypatch.setattr(options, "logging", Mock())
+    monkeypatch.setattr(options, "threading", Mock())
     monkeypatch.setattr(options, "os", Mock(_exit=sys.exit))
     with pytest.raises(SystemExit, match="75"):
         options.exit_now(75)

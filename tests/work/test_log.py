@@ -84,3 +84,53 @@ def test_supervisor_kills_a_process_although_the_log_is_not_read(queue, workers)
     workers.start("tasks:evaluate", "--stop-timeout", "0")
     pid = int(wait_for(workers.notes, 20))
     wait_for(lambda: has_exited(pid), 20, "the process is killed")
+
+
+ALERTING = """
+import asyncio, contextvars, logging, tasks
+
+request = contextvars.ContextVar("request")
+request.set("import")
+
+def annotate(record):
+    asyncio.current_task()  # raises outside the loop
+    record.request = request.get()
+    return True
+
+logging.basicConfig(level="INFO", format="<%(request)s> %(message)s")
+logging.root.handlers[0].addFilter(annotate)
+
+async def work(job):
+    request.set(job.text)
+"""
+
+
+def test_log_of_async_functions_runs_in_their_loop_and_context(queue, workers):
+    (workers.directory / "handlers.py").write_text(ALERTING)
+    id = queue.put(workers.tube, "mine")
+    log = workers.run_burst("handlers:work")
+    for text in ("<import> running jobs", "<import> connected to", f"<mine> job {id} in tube"):
+        assert text in log
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "logging.basicConfig(level='INFO'); logging.root.handlers[0].addFilter(lambda _: 1 / 0)",
+        "logging.setLogRecordFactory(lambda *_: 1 / 0)",
+    ],
+)
+def test_failure_of_the_logging_configuration_does_not_affect_the_worker(code, queue, workers):
+    (workers.directory / "handlers.py").write_text(f"import logging; from tasks import *; {code}")
+    id = queue.put(workers.tube, "a")
+    assert f"job {id} in tube {workers.tube}: done" in workers.run_burst("handlers:work")
+
+
+@pytest.mark.load
+def test_worker_releases_its_job_and_exits_although_the_log_is_not_read(queue, workers):
+    id = queue.put(workers.tube, "note('begun'), print('x' * (1 << 20), file=sys.stderr)")
+    process = workers.start("tasks:evaluate", "--grace", "0")
+    workers.wait_for("begun")
+    process.terminate()
+    assert process.wait(15) == 1  # before the supervisor would kill the process
+    assert (queue.peek(id).state, queue.peek(id).attempts) == ("ready", 0)

@@ -87,6 +87,7 @@ class TaskRunner:
             return
         job = BridgedJob(attempt.job)
         await attempt.call_async(self._functions[job.tube], job, self._stop)
+        attempt.context = copy_context()
         # The function may have replaced the CancelledError with another exception.
         is_interrupted = attempt.error is not None and (self._is_exiting or job.lost)
         if is_interrupted and not (job.cancelled or job.timed_out):
@@ -141,7 +142,7 @@ def run_loop(loop: asyncio.AbstractEventLoop, control: Callable[[], int]) -> int
             exit_later(EXIT_TIMEOUT_S, 1)
         loop.call_soon_threadsafe(lambda: (finish(), loop.stop()))
 
-    start_daemon(run_control, "control")
+    start_daemon(partial(copy_context().run, run_control), "control")
     while not result.done():
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()

@@ -58,6 +58,10 @@ class Watchdog:
     def is_blocked(self) -> bool:
         return self._blocked_s > 0 and not self._responded.is_set()
 
+    @property
+    def is_blocked_for_long(self) -> bool:
+        return self.is_blocked and (self._has_hung or self._blocked_s >= _WARNING_S)
+
     def check(self) -> None:
         if self._responded.is_set():
             self._step_s = self._blocked_s = 0.0

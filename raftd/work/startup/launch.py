@@ -28,6 +28,7 @@ from raftd.work.control import start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import (
     EXIT_TIMEOUT_S,
+    LOGGERS,
     JobFunction,
     WorkOptions,
     exit_later,
@@ -41,7 +42,6 @@ if TYPE_CHECKING:  # Windows cannot import this module
 
 #: Seconds allowed for exit handlers if a stuck function can prevent a normal exit.
 _STUCK_EXIT_TIMEOUT_S = 3.0
-_LOGGERS = ("raftd.work", "raftd.client", "raftd.django")
 
 
 def make_options(
@@ -146,6 +146,8 @@ def _run(
     if child is not None:
         child.functions_loaded()
     heartbeat = child.heartbeat if child is not None else Heartbeat(options.concurrency)
+    # The log handlers and filters of an asynchronous application can rely on its event loop.
+    logs_in_loop = not argv and all(map(is_async, functions.values())) and _is_log_configured()
     _set_up_log()  # after the import, whose own configuration takes precedence
     # Import these modules after the functions, which can apply the patches of gevent.
     from raftd.work.commands.runner import CommandRunner
@@ -171,13 +173,18 @@ def _run(
         return control(JobWorker(options, functions, heartbeat, None))
     with asyncio.Runner() as runner:
         loop = runner.get_loop()
-        return run_loop(loop, partial(control, JobWorker(options, functions, heartbeat, loop)))
+        worker = JobWorker(options, functions, heartbeat, loop, logs_in_loop)
+        return run_loop(loop, partial(control, worker))
+
+
+def _is_log_configured() -> bool:
+    return any(logger.hasHandlers() or logger.filters for logger in map(logging.getLogger, LOGGERS))
 
 
 def _set_up_log() -> None:
     """Log to standard error, unless the application has configured the root logger."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s[%(process)d]: %(message)s")
-    for logger in map(logging.getLogger, _LOGGERS):
+    for logger in map(logging.getLogger, LOGGERS):
         logger.addFilter(sanitize_traceback)
 
 
@@ -188,7 +195,7 @@ def _keep_loggers_enabled() -> None:
     function can call them at any time. Django has called `dictConfig` already.
     """
     members = {"disabled": property(lambda self: vars(self)["disabled"], _set_disabled)}
-    for logger in map(logging.getLogger, _LOGGERS):
+    for logger in map(logging.getLogger, LOGGERS):
         logger.__class__ = type(type(logger).__name__, (type(logger),), members)
         logger.disabled = False
 
