@@ -134,3 +134,17 @@ def test_worker_releases_its_job_and_exits_although_the_log_is_not_read(queue, w
     process.terminate()
     assert process.wait(15) == 1  # before the supervisor would kill the process
     assert (queue.peek(id).state, queue.peek(id).attempts) == ("ready", 0)
+
+
+def test_time_limit_of_a_command_holds_although_the_log_is_not_read(queue, workers):
+    script = "trap '' TERM; echo $$ >>notes; head -c 9000000 /dev/zero >&2; sleep 60"
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    queue.put(workers.tube, script, time_limit=0.5)
+    workers.start("--exec", "sh", "--stop-timeout", "0.05")
+    pid = int(wait_for(workers.notes, 20))
+    wait_for(lambda: has_exited(pid), 20, "the command is killed")
+
+
+def test_long_output_of_a_command_is_copied_completely(queue, workers):
+    queue.put(workers.tube, "head -c 9000000 /dev/zero >&2")
+    assert workers.run_burst("--exec", "sh").count("\0") == 9_000_000

@@ -9,8 +9,11 @@ import re
 import signal
 import sys
 from asyncio.subprocess import PIPE
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
 from typing import cast
 
 from msgspec.structs import asdict
@@ -21,6 +24,7 @@ from raftd.client.calls.tracing import current_headers
 from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
 from raftd.system.process_trees import MARKER, ProcessTree
 from raftd.work.commands.guard import Guard
+from raftd.work.control import start_daemon
 from raftd.work.outcome import CommandFailed
 from raftd.work.signals import signal_name
 
@@ -33,8 +37,13 @@ _TERMINATE_TIMEOUT_S = 1.0
 _OUTPUT_TIMEOUT_S = 0.25
 #: Maximum length in characters of the line of standard error that becomes part of the job's error.
 _MAX_ERROR_LINE = 200
+#: Bytes of output that can wait to be copied before the command has to wait.
+_MAX_UNCOPIED_BYTES = 1 << 20
 _HEADER_PREFIX = "RAFTD_HEADER_"
-_STDOUT = 1
+_STDOUT, _STDERR = 1, 2
+
+#: Output for one of the worker's streams. Each chunk has a function to call after its write.
+_Chunks = SimpleQueue[tuple[bytes, Callable[[], object]]]
 
 
 class CommandRunner:
@@ -43,6 +52,9 @@ class CommandRunner:
     def __init__(self, argv: list[str]) -> None:
         self._argv = argv
         self._guard = Guard()
+        self._streams = {fd: _Chunks() for fd in (_STDOUT, _STDERR)}
+        for fd, chunks in self._streams.items():
+            start_daemon(partial(_copy_output, chunks, fd), "output")
         if sys.platform != "win32":  # an inherited SIG_IGN would discard the exit statuses
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
@@ -54,16 +66,19 @@ class CommandRunner:
         may_retain = policy is None or policy.retain_s is not None
         with self._guard.watch() as tree:
             process = await self._run(job, tree, may_retain)
-        with suppress(TimeoutError, asyncio.CancelledError):  # only the exit status counts now
-            async with asyncio.timeout(_OUTPUT_TIMEOUT_S):
-                await process.closed.wait()
+        with suppress(asyncio.CancelledError):  # only the exit status counts now
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_OUTPUT_TIMEOUT_S):
+                    await process.closed.wait()
+            for copied in list(process.copied.values()):
+                await copied.wait()
         if process.status:
             raise self._describe_failure(process)
         return bytes(process.output) or None
 
     async def _run(self, job: AsyncJob, tree: ProcessTree, has_output: bool) -> _Process:
         """Start the command, and wait until it exits."""
-        process = _Process(job.body)
+        process = _Process(job.body, self._streams)
         try:
             # In a new session, Ctrl-C in the terminal does not interrupt the command.
             transport, _ = await asyncio.get_running_loop().subprocess_exec(
@@ -137,11 +152,26 @@ def _build_environment(job: AsyncJob) -> dict[str, str]:
     }
 
 
+def _copy_output(chunks: _Chunks, fd: int) -> None:
+    """Write to a stream of the worker. A write can block, so it must not run in the event loop."""
+    while True:
+        data, on_written = chunks.get()
+        with suppress(OSError):  # the job does not depend on a reader of the worker's output
+            while data:
+                data = data[os.write(fd, data) :]
+        with suppress(RuntimeError):  # the loop is closed
+            on_written()
+
+
 class _Process(asyncio.SubprocessProtocol):
     """A running command. Its output is recorded, and copied to the output of the worker."""
 
-    def __init__(self, body: bytes) -> None:
+    def __init__(self, body: bytes, streams: dict[int, _Chunks]) -> None:
         self._body = body
+        self._streams = streams
+        self._uncopied_bytes = 0
+        #: For each stream, an event that is set when its latest output has been copied.
+        self.copied: dict[int, asyncio.Event] = {}
         self.exited = asyncio.Event()
         #: Set when the process has exited and all its pipes are closed.
         self.closed = asyncio.Event()
@@ -161,14 +191,28 @@ class _Process(asyncio.SubprocessProtocol):
             self.errors = (self.errors + data)[-MAX_TRACEBACK_LENGTH:]
         elif len(self.output) <= MAX_JOB_BYTES_CEILING:
             self.output += data
-        stream = sys.stdout if fd == _STDOUT else sys.stderr
-        with suppress(OSError):  # the job does not depend on a reader of the worker's output
-            stream.buffer.write(data)
-            stream.buffer.flush()
+        self.copied[fd] = copied = asyncio.Event()
+        call_soon = asyncio.get_running_loop().call_soon_threadsafe
+        self._streams[fd].put((data, partial(call_soon, self._output_copied, len(data), copied)))
+        self._uncopied_bytes += len(data)
+        self._limit_output()
+
+    def _output_copied(self, size_bytes: int, copied: asyncio.Event) -> None:
+        copied.set()
+        self._uncopied_bytes -= size_bytes
+        self._limit_output()
+
+    def _limit_output(self) -> None:
+        """Pause or resume reading. After the exit, the rest of the output has room at once."""
+        max_bytes = _MAX_UNCOPIED_BYTES * (4 if self.exited.is_set() else 1)
+        for fd in self.copied:
+            pipe = cast(asyncio.ReadTransport, self._transport.get_pipe_transport(fd))
+            (pipe.pause_reading if self._uncopied_bytes > max_bytes else pipe.resume_reading)()
 
     def process_exited(self) -> None:
         self.status = self._transport.get_returncode() or 0
         self.exited.set()
+        self._limit_output()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport.close()
