@@ -103,9 +103,9 @@ class Lifecycle:
         return attempt
 
     def begin(self, attempt: Attempt) -> bool:
-        """Return whether the runner may call the function."""
+        """Return whether the runner may call the function. Otherwise, the job is released."""
         with self._lock:
-            if not self._is_stopping:
+            if not (self._is_stopping or attempt.job.expired):
                 return self.move(attempt, Phase.RUNNING)
         self.release(attempt)
         return False

@@ -319,6 +319,8 @@ class Attempt:
             self.warn(f"cancelled because the {period} has expired")
         elif self.is_job_finished:
             self.warn("interrupted after the function had finished the job")
+        elif self._began_s is None and self.job.expired:
+            self.warn("not started because its time to live has elapsed")
         elif is_released:
             self.warn("released because the worker is stopping")
         else:

@@ -262,3 +262,14 @@ def test_job_that_its_handler_has_deleted_is_replaced_when_the_handler_ends(
     assert queue.peek(waiting).state == "ready"
     workers.note("go 1")
     workers.wait_for("done next")
+
+
+def test_job_expires_while_it_waits_for_a_blocked_loop(queue, workers):
+    queue.set_policy(workers.tube, {"retain_s": 60})
+    tubes = f"{workers.tube}=handlers:work", f"{workers.tube}.other=handlers:freeze"
+    options = "--url", workers.url, "--threads", "2"
+    workers.processes.append(Worker(*tubes, *options, cwd=workers.directory))
+    queue.put(workers.tube, "block 0.8")
+    workers.wait_for("begun block")
+    assert queue.wait(queue.put(workers.tube, "wait 0", ttl=0.2), 20).outcome == "expired"
+    assert "begun wait" not in workers.notes()

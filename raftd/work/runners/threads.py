@@ -39,8 +39,9 @@ class ThreadRunner:
                     self._tasks.start(attempt)
                     continue
                 attempt.thread = threading.current_thread()
-                if lifecycle.begin(attempt):
-                    attempt.call(self._functions[attempt.job.tube])
+                if not lifecycle.begin(attempt):
+                    continue
+                attempt.call(self._functions[attempt.job.tube])
                 if not lifecycle.end(attempt):
                     break  # this thread was replaced, or the worker is stopping
         except BaseException as error:  # losing a thread is fatal
