@@ -237,6 +237,9 @@ class Processes:
         event = f"worker process {pid} {'was killed' if was_killed else event}"
         # After the first job, any status can come from a function rather than from the worker.
         is_crash = code < 0 or heartbeat.has_run_jobs or not self._is_single
+        is_stuck = was_killed or code == STUCK_STATUS
+        if self._options.is_burst and heartbeat.is_retiring and not is_stuck:
+            self._status = max(self._status, status)  # its replacement must not hide a crash
         if self._stop_count:
             self._status = max(self._status, status)
         elif child.is_early and not heartbeat.has_loaded:
@@ -254,7 +257,7 @@ class Processes:
         elif heartbeat.is_retiring:
             self._log(f"{event}; replacing it")
             self._starts.append((0.0, child.lineage))
-        elif (is_crash and not self._options.is_burst) or was_killed or code == STUCK_STATUS:
+        elif (is_crash and not self._options.is_burst) or is_stuck:
             self._log(f"{event}; restarting it")
             self._starts.append((time.monotonic() + _RESTART_DELAY_S, child.lineage))
         elif status:

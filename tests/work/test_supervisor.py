@@ -331,3 +331,10 @@ def test_unbuffered_processes_write_whole_lines(workers, code):
         writes = list(iter(lambda: log.recv(1 << 16), b""))
     assert sum(data.endswith(b"exited with status 1\n") for data in writes) == 2
     assert all(data.endswith(b"\n") and data.strip() for data in writes)
+
+
+def test_burst_reports_the_crash_of_a_retiring_process(queue, workers):
+    queue.put_many(workers.tube, ["os._exit(3)", "note('done')"])
+    process = workers.start("tasks:evaluate", "--burst", "--max-jobs", "1")
+    assert workers.wait(process)[0] == 3
+    assert "done" in workers.notes()
