@@ -338,3 +338,12 @@ def test_burst_reports_the_crash_of_a_retiring_process(queue, workers):
     process = workers.start("tasks:evaluate", "--burst", "--max-jobs", "1")
     assert workers.wait(process)[0] == 3
     assert "done" in workers.notes()
+
+
+def test_worker_does_not_start_with_the_threads_of_eventlet(workers):
+    (workers.directory / "patched.py").write_text(
+        "import sys, types; from tasks import work\n"
+        "sys.modules['eventlet.patcher'] = types.SimpleNamespace(is_monkey_patched='thread'.__eq__)"
+    )
+    status, log = workers.wait(workers.start("patched:work", "--burst"))
+    assert (status, "eventlet" in log) == (2, True)

@@ -143,6 +143,10 @@ def _run(
         child.guard_subprocesses()
     _keep_loggers_enabled()
     functions = {tube: _load_function(name) for tube, name in names.items()}
+    if (patcher := sys.modules.get("eventlet.patcher")) and patcher.is_monkey_patched("thread"):
+        raise click.UsageError(
+            "a worker cannot run after eventlet.monkey_patch(): remove the call, or use gevent"
+        )
     if child is not None:
         child.functions_loaded()
     heartbeat = child.heartbeat if child is not None else Heartbeat(options.concurrency)
