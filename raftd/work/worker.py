@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from collections.abc import Callable
+from functools import partial
 from math import inf
 
 from raftd.client import Client, internal
+from raftd.client.core.core import Core
 from raftd.work.control import CHECK_INTERVAL_S, ControlLoop, start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.lifecycle import Lifecycle, Phase
@@ -19,6 +23,20 @@ from raftd.work.stuck_calls import STUCK_STATUS
 #: Seconds for each step of the exit after the grace period, and after a second signal.
 _EXIT_STEP_S = 3.0
 _FORCED_EXIT_STEP_S = 0.5
+
+
+def _explain_outages(core: Core, now_s: float) -> None:
+    core.on_outage = partial(_log_outage, core.on_outage)
+
+
+def _log_outage(warn: Callable[[str], object], message: str) -> None:
+    """Add a leak of descriptors to `message`, which names the error of only one node."""
+    try:
+        for descriptor in os.pipe():  # a connection needs a socket, and a file for TLS
+            os.close(descriptor)
+    except OSError as error:
+        message += f"; this process cannot open files: {error.strerror}"
+    warn(message)
 
 
 class JobWorker:
@@ -43,6 +61,7 @@ class JobWorker:
         self.client = Client(
             options.url, name=options.name, timeout=REPORT_TIMEOUT_S, silence_limit=inf
         )
+        internal.run_in_core(self.client, _explain_outages)
         if loop is not None:  # like an AsyncClient, the loop calls the core without a thread switch
             internal.trust_main_thread(self.client)
         lifecycle = Lifecycle(self.client, options, heartbeat, control, self._log_writer)

@@ -148,3 +148,21 @@ def test_time_limit_of_a_command_holds_although_the_log_is_not_read(queue, worke
 def test_long_output_of_a_command_is_copied_completely(queue, workers):
     queue.put(workers.tube, "head -c 9000000 /dev/zero >&2")
     assert workers.run_burst("--exec", "sh").count("\0") == 9_000_000
+
+
+LEAKING = """
+import os, resource
+from raftd.client import internal
+
+def work(job):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+    internal.run_in_core(internal.find_client(job), lambda core, _: core.on_outage("no node"))
+    os.kill(os.getppid(), 15)
+"""
+
+
+def test_outage_names_a_lack_of_file_descriptors(queue, workers):
+    (workers.directory / "handlers.py").write_text(LEAKING)
+    queue.put(workers.tube, "")
+    log = workers.wait(workers.start("handlers:work"))[1]
+    assert "no node; this process cannot open files: Too many open files" in log
