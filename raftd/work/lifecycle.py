@@ -18,7 +18,7 @@ from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import WorkOptions
 from raftd.work.outcome import Attempt
 from raftd.work.reserving.source import JobSource
-from raftd.work.runners.log_writer import LogWriter
+from raftd.work.runners.log_writer import LogRunner
 from raftd.work.stuck_calls import AbandonedCalls
 
 #: Number of outcomes waiting to be logged at which the worker takes no further jobs.
@@ -55,7 +55,7 @@ class Lifecycle:
         options: WorkOptions,
         heartbeat: Heartbeat,
         control: ControlLoop,
-        log_writer: LogWriter,
+        log_writer: LogRunner,
     ) -> None:
         self.options = options
         self.control = control

@@ -14,7 +14,7 @@ from raftd.work.control import CHECK_INTERVAL_S, ControlLoop, start_daemon
 from raftd.work.heartbeat import Heartbeat
 from raftd.work.lifecycle import Lifecycle, Phase
 from raftd.work.options import REPORT_TIMEOUT_S, Functions, WorkOptions, log
-from raftd.work.runners.log_writer import LogWriter
+from raftd.work.runners.log_writer import LogRunner
 from raftd.work.runners.tasks import TaskRunner
 from raftd.work.runners.threads import ThreadRunner
 from raftd.work.signals import handle_stop_signals
@@ -50,7 +50,7 @@ class JobWorker:
         loop: asyncio.AbstractEventLoop | None,
         logs_in_loop: bool = False,
     ) -> None:
-        self._log_writer = LogWriter(loop if logs_in_loop else None)
+        self._log_writer = LogRunner(loop if logs_in_loop else None)
         self._is_log_stalled = False
         self._signals: list[int] = []
         self._control = control = ControlLoop()

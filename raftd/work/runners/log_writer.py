@@ -23,7 +23,7 @@ from raftd.work.options import LOGGERS, write_error
 _PAUSE_S = 0.005
 
 
-class LogWriter:
+class LogRunner:
     """The records of the worker's loggers, which `loop` or else a thread passes to their handlers.
 
     A record is handled in the context in which it was logged, or else in that of the import.
