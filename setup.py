@@ -91,6 +91,7 @@ setup(
         "test": [
             "pytest>=8",
             "greenstalk>=2.1",
+            "eventlet>=0.36",
             "gevent>=24.2",
             "gunicorn>=25.1",
             "redis>=5",

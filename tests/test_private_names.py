@@ -37,6 +37,7 @@ USED = [
     ),
     ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
     ("raftd.pki.handshake", "ssl:SSLObject", ("_sslobj",)),
+    ("raftd.work.startup.launch", "queue", ("_PySimpleQueue",)),
     ("raftd.client.drivers.mailbox", "_thread:RLock", ("_is_owned",)),
     (
         "raftd.web.http.site",

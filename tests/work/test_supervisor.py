@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from collections import Counter
+from importlib.util import find_spec
 
 import pytest
 
@@ -213,9 +214,13 @@ def test_import_that_hangs_is_logged_and_does_not_delay_a_stop(queue, workers):
 
 
 @pytest.mark.parametrize("name", ["work", pytest.param("work_async", marks=pytest.mark.load)])
-def test_module_can_apply_the_patches_of_gevent(name, queue, workers):
-    pytest.importorskip("gevent", reason="requires pip install gevent")
-    code = "from gevent import monkey; monkey.patch_all(); from tasks import *"
+@pytest.mark.parametrize(
+    ("module", "patch"), [("gevent.monkey", "patch_all"), ("eventlet", "monkey_patch")]
+)
+def test_module_can_apply_monkey_patches(module, patch, name, queue, workers):
+    if find_spec(package := module.partition(".")[0]) is None:
+        pytest.skip(f"requires pip install {package}")
+    code = f"import {module}; {module}.{patch}(); from tasks import *"
     (workers.directory / "patched.py").write_text(code)
     job = queue.put(workers.tube, "wait a")
     process = workers.start(f"patched:{name}")
@@ -338,12 +343,3 @@ def test_burst_reports_the_crash_of_a_retiring_process(queue, workers):
     process = workers.start("tasks:evaluate", "--burst", "--max-jobs", "1")
     assert workers.wait(process)[0] == 3
     assert "done" in workers.notes()
-
-
-def test_worker_does_not_start_with_the_threads_of_eventlet(workers):
-    (workers.directory / "patched.py").write_text(
-        "import sys, types; from tasks import work\n"
-        "sys.modules['eventlet.patcher'] = types.SimpleNamespace(is_monkey_patched='thread'.__eq__)"
-    )
-    status, log = workers.wait(workers.start("patched:work", "--burst"))
-    assert (status, "eventlet" in log) == (2, True)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import select
+import selectors
 from collections.abc import Mapping
 from selectors import EVENT_READ as READ
 from selectors import EVENT_WRITE as WRITE
-from selectors import SelectSelector
 
 __all__ = ["READ", "WRITE", "wait_until_ready"]
 
@@ -16,8 +16,9 @@ def wait_until_ready(events: Mapping[int, int], timeout_s: float | None = None) 
 
     An error or a closed connection counts as each requested event.
     """
-    if not hasattr(select, "poll"):  # Windows. Unlike select(), poll() accepts any descriptor.
-        with SelectSelector() as selector:
+    # Unlike select(), poll() accepts any descriptor. Windows lacks it, and eventlet removes it.
+    if not hasattr(select, "poll"):
+        with selectors.SelectSelector() as selector:
             for descriptor, mask in events.items():
                 if mask:
                     selector.register(descriptor, mask)

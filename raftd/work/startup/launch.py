@@ -7,6 +7,7 @@ import importlib
 import inspect
 import logging
 import os
+import queue
 import shlex
 import shutil
 import sys
@@ -144,9 +145,8 @@ def _run(
     _keep_loggers_enabled()
     functions = {tube: _load_function(name) for tube, name in names.items()}
     if (patcher := sys.modules.get("eventlet.patcher")) and patcher.is_monkey_patched("thread"):
-        raise click.UsageError(
-            "a worker cannot run after eventlet.monkey_patch(): remove the call, or use gevent"
-        )
+        # Unlike gevent, eventlet leaves this class, whose waits would block all green threads.
+        queue.SimpleQueue = queue._PySimpleQueue  # type: ignore[attr-defined, misc]
     if child is not None:
         child.functions_loaded()
     heartbeat = child.heartbeat if child is not None else Heartbeat(options.concurrency)
