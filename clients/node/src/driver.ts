@@ -1,17 +1,18 @@
-/** The client's only socket and periodic timer. The driver makes no decisions of its own. */
+/** The client's sockets and periodic timer. The driver makes no decisions of its own. */
 
 import { randomBytes } from "node:crypto";
 import net from "node:net";
 import tls from "node:tls";
 import { Clock, TICK_MS } from "./core/clock.js";
-import { type Address, encodeHello } from "./core/protocol.js";
+import type { Connection } from "./core/link.js";
+import { encodeHello } from "./core/protocol.js";
 import { Session } from "./core/session.js";
 import type { ClusterUrl } from "./url.js";
 
 export class Driver {
   readonly session: Session;
   readonly #sessionToken = randomBytes(16);
-  #socket: net.Socket | undefined;
+  readonly #sockets = new Map<Connection, net.Socket>();
   #timer: NodeJS.Timeout | undefined;
   #isTurnScheduled = false;
   #holds = 0;
@@ -48,15 +49,17 @@ export class Driver {
 
   close(): void {
     clearInterval(this.#timer);
-    this.session.link.close("the client is closed");
-    this.#dropClosedSocket();
+    for (const connection of this.#sockets.keys()) {
+      this.session.link.close("the client is closed", connection);
+    }
+    this.#dropClosedSockets();
   }
 
   /** Pass an event to the core. */
   #handle(event: () => void): void {
     this.session.clock.advanceTo(performance.now());
     event();
-    this.#dropClosedSocket();
+    this.#dropClosedSockets();
     this.#scheduleTurn();
   }
 
@@ -67,16 +70,19 @@ export class Driver {
     setImmediate(() => {
       this.#isTurnScheduled = false;
       this.session.clock.advanceTo(performance.now());
-      const output = this.session.output();
-      if (output.length) this.#socket?.write(output);
+      this.session.flush();
+      for (const [connection, socket] of this.#sockets) {
+        const output = connection.takeOutput();
+        if (output.length) socket.write(output);
+      }
       this.#sentAt = performance.now();
-      this.#dropClosedSocket();
-      const address = this.#holds ? this.session.link.dial() : undefined;
-      if (address) this.#connect(address);
+      const connection = this.#holds ? this.session.link.dial() : undefined;
+      if (connection) this.#connect(connection);
     });
   }
 
-  #connect({ host, port }: Address): void {
+  #connect(connection: Connection): void {
+    const { host, port } = connection.address;
     const { link } = this.session;
     const { credentials, secureContext } = this.url.reloadSecrets();
     // Certificates have names without a final dot, and addresses are not sent as server names.
@@ -84,25 +90,29 @@ export class Driver {
     const socket = secureContext
       ? tls.connect({ host, port, servername, secureContext })
       : net.connect({ host, port });
-    this.#socket = socket.setNoDelay().unref();
+    this.#sockets.set(connection, socket.setNoDelay().unref());
 
     const on = <T>(name: string, event: (argument: T) => void) =>
       socket.on(name, (argument) => {
-        if (socket === this.#socket) this.#handle(() => event(argument));
+        if (link.uses(connection)) this.#handle(() => event(argument));
       });
     on(secureContext ? "secureConnect" : "connect", () => {
       const hello = encodeHello(this.#sessionToken, this.name, credentials);
-      link.opened(hello, credentials.password !== "");
+      link.opened(connection, hello, credentials.password !== "");
     });
-    on("data", (chunk: Buffer) => link.received(chunk));
-    on("error", (error: SocketError) => link.close(error.reason || error.message || error.code));
-    on("close", () => link.close("the node has closed the connection"));
+    on("data", (chunk: Buffer) => link.received(connection, chunk));
+    on("error", ({ reason, message, code }: SocketError) =>
+      link.close(reason || message || code, connection),
+    );
+    on("close", () => link.close("the node has closed the connection", connection));
   }
 
-  #dropClosedSocket(): void {
-    if (this.session.link.state !== "closed") return;
-    this.#socket?.destroy();
-    this.#socket = undefined;
+  #dropClosedSockets(): void {
+    for (const [connection, socket] of this.#sockets) {
+      if (this.session.link.uses(connection)) continue;
+      socket.destroy();
+      this.#sockets.delete(connection);
+    }
   }
 }
 

@@ -6,11 +6,11 @@
  *
  *     msgpack.ts, frames.ts   bytes
  *     protocol.ts             requests and replies
- *     link.ts                 one connection at a time, and the choice of a node
+ *     link.ts                 connections, and the choice of a node
  *     session.ts              requests that outlive connections (with batching.ts)
  *     subscription.ts         the jobs that a worker holds (with prefetch.ts)
  *
- * `driver.ts` connects the core to a socket and to the event loop. `client.ts` and `worker.ts` are
+ * `driver.ts` connects the core to sockets and to the event loop. `client.ts` and `worker.ts` are
  * the public API, and `attempt.ts` runs the handler for one job.
  */
 

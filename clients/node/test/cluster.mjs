@@ -47,6 +47,11 @@ export async function until(condition, timeoutMs = WAIT_MS) {
   throw new Error(`timed out waiting for ${condition}`);
 }
 
+/** Block the event loop, without using the processor. */
+export function block(ms) {
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+}
+
 /** Start Node.js on a module that can import the package. `output` collects what it prints. */
 export function startProgram(t, args, options) {
   const cwd = new URL("..", import.meta.url);

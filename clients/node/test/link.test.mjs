@@ -9,22 +9,23 @@ import { LEVEL } from "../dist/core/protocol.js";
 test("a learned address gets the full timeout only after all others have failed", () => {
   const clock = new Clock(0);
   const link = new Link([{ host: "service", port: 1 }], clock, () => 0, { attached() {} });
-  link.dial();
-  link.opened(Buffer.alloc(0), false);
+  let connection = link.dial();
+  link.opened(connection, Buffer.alloc(0), false);
   const fields = encode(["c", 1, 99, 1, 1, 0, 0, 0, LEVEL]);
   const hello = Buffer.concat([Buffer.from("raftd-client\x01"), fields]);
   const configuration = [Buffer.from("id"), [1], [], [], new Map([[1, ["pod", 2, 1]]])];
   for (const body of [hello, encode([-1, 1, [43, "c", 1, true, configuration]])]) {
-    link.received(Buffer.concat([headerFor(body), body]));
+    link.received(connection, Buffer.concat([headerFor(body), body]));
   }
-  assert.equal(link.state, "attached", link.problem);
+  assert.equal(link.current, connection, link.problem);
   link.close("closed");
 
   const attempts = [];
-  for (let address, start; attempts.length < 3; clock.advanceTo(clock.now + 50)) {
-    if (link.state === "closed") [address, start] = [link.dial(), clock.now];
+  for (let start; attempts.length < 3; clock.advanceTo(clock.now + 50)) {
+    if (!connection || !link.uses(connection)) [connection, start] = [link.dial(), clock.now];
     link.checkTimeout();
-    if (address && link.state === "closed") attempts.push([address.host, clock.now - start]);
+    if (connection && !link.uses(connection))
+      attempts.push([connection.address.host, clock.now - start]);
   }
   assert.deepEqual(attempts.map(String), ["pod,500", "service,2000", "pod,2000"]);
 });

@@ -1,9 +1,12 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import fs from "node:fs";
+import net from "node:net";
 import { after, test } from "node:test";
+import { setImmediate as yieldNow } from "node:timers/promises";
+import tls from "node:tls";
 import { Draining, NotAuthorized, Unreachable } from "raftd";
-import { Cluster, until } from "./cluster.mjs";
+import { block, Cluster, until } from "./cluster.mjs";
 import { checkFailover, FAULTS } from "./failover.mjs";
 
 const cluster = await Cluster.start({ size: 3, isSecure: true });
@@ -28,6 +31,25 @@ test("puts leave a draining node in order, and fail only if all nodes drain", as
   await assert.rejects(queue.put("shop.drain", { json: 0 }), Draining);
   await Promise.all(cluster.ids.map((node) => cluster.setDraining(node, false)));
   assert.equal(await queue.put("shop.drain", { json: 0 }), ids.at(-1) + 1);
+});
+
+test("a worker stays connected until it has reached the next node", async (t) => {
+  const queue = cluster.connect(t, {}, cluster.urlOf(1));
+  const id = await queue.put("shop.leave", { json: 1, ttrMs: 3000 });
+  await cluster.setDraining(1, true);
+  t.after(() => cluster.setDraining(1, false));
+  const [connect, attempts] = [tls.connect, []];
+  // The other nodes are out of reach for longer than the time to run, as for a busy event loop.
+  const slow = t.mock.method(tls, "connect", () => new net.Socket());
+  queue.work("shop.leave", async (job) => {
+    if (attempts.push(job.attempt) > 1) return;
+    const put = queue.put("shop.left", { json: 1 });
+    for (let step = 0; step < 8; step++) await yieldNow(block(500));
+    slow.mock.mockImplementation(connect);
+    await put;
+  });
+  assert.deepEqual([(await queue.wait(id)).outcome, attempts], ["done", [1]]);
+  assert.ok(slow.mock.callCount());
 });
 
 test("certificates can be strings, and a wrong token or authority is named", async (t) => {

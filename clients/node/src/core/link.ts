@@ -1,9 +1,11 @@
 /**
- * One connection at a time: the choice of a node, the handshake, and pings.
+ * The client's connections: the choice of a node, the handshake, and pings.
  *
- *     closed ──dial──▶ connecting ──opened──▶ greeting ──hello, members──▶ attached
+ *     connecting ──opened──▶ greeting ──hello, members──▶ attached
  *
- * Any state returns to `closed`, after which the driver must destroy its socket.
+ * A connection can be closed in any state. To leave a node, the link keeps using it until the next
+ * connection is attached. A node waits only 5 seconds for a client that has disconnected, and a
+ * handshake takes several turns of an event loop that handlers may block.
  */
 
 import { NotAuthorized, type RaftdError } from "../errors.js";
@@ -37,8 +39,32 @@ export interface LinkListener {
   loginRefused(error: RaftdError): void;
 }
 
+/** The state of one socket. */
+export class Connection {
+  state: "connecting" | "greeting" | "attached" = "connecting";
+  hello: NodeHello | undefined;
+  readonly frames = new FrameReader();
+  readonly #output: Buffer[] = [];
+
+  constructor(
+    readonly address: Address,
+    public timeoutAt: number,
+  ) {}
+
+  write(body: Buffer): void {
+    this.#output.push(headerFor(body), body);
+  }
+
+  takeOutput(): Buffer {
+    return Buffer.concat(this.#output.splice(0));
+  }
+}
+
 export class Link {
-  state: "closed" | "connecting" | "greeting" | "attached" = "closed";
+  /** The attached connection. */
+  current: Connection | undefined;
+  /** Whether the current connection is to be replaced. */
+  isLeaving = false;
   /** Why the last connection has ended. */
   problem = "no connection has been established yet";
   /** The number of consecutive connections that did not become attached. */
@@ -50,17 +76,12 @@ export class Link {
   #learned: readonly Address[] = [];
   #clusterId: Buffer | undefined;
   #turn: number;
-  #address: Address | undefined;
-  /** The node to return to if the attempt to leave it fails. */
-  #fallback: Address | undefined;
+  /** The connection that is not attached yet. */
+  #next: Connection | undefined;
 
   #dialAt = 0;
-  #timeoutAt = 0;
   #pingedAt = 0;
   #checkedAt = 0;
-  #hello: NodeHello | undefined;
-  #frames = new FrameReader();
-  #output: Buffer[] = [];
 
   constructor(
     addresses: readonly Address[],
@@ -76,80 +97,65 @@ export class Link {
     return this.#given.length + this.#learned.length;
   }
 
-  /** Return the address to connect to, if it is time for another attempt. */
-  dial(): Address | undefined {
-    if (this.state !== "closed" || this.clock.now < this.#dialAt) return undefined;
-    if (this.#fallback && this.failures) {
-      [this.#address, this.#fallback] = [this.#fallback, undefined];
+  /** Return whether a connection is still in use. If not, the driver must destroy its socket. */
+  uses(connection: Connection): boolean {
+    return connection === this.current || connection === this.#next;
+  }
+
+  /** Return a connection to open, if one is needed and it is time for another attempt. */
+  dial(): Connection | undefined {
+    const isNeeded = !this.#next && (!this.current || this.isLeaving);
+    if (!isNeeded || this.clock.now < this.#dialAt) return undefined;
+    const address = [...this.#given, ...this.#learned][this.#turn++ % this.addressCount] as Address;
+    const isHurried = this.failures < this.addressCount && this.#learned.includes(address);
+    const timeoutMs = isHurried ? HURRIED_TIMEOUT_MS : CONNECT_TIMEOUT_MS;
+    this.#next = new Connection(address, this.clock.awake + timeoutMs);
+    return this.#next;
+  }
+
+  opened(connection: Connection, hello: Buffer, hasPassword: boolean): void {
+    const timeoutMs = hasPassword ? PASSWORD_TIMEOUT_MS : CONNECT_TIMEOUT_MS;
+    connection.state = "greeting";
+    connection.timeoutAt = this.clock.awake + timeoutMs;
+    connection.write(hello);
+    // The hello ends the current connection, so the rest must not need another round trip.
+    connection.write(protocol.encodeRequest(protocol.members, MEMBERS_ID));
+  }
+
+  close(reason: string, connection = this.current): void {
+    if (!connection) return;
+    this.problem = `${connection.address.host}:${connection.address.port}: ${reason}`;
+    if (connection === this.current) {
+      this.current = undefined;
     } else {
-      this.#address = [...this.#given, ...this.#learned][this.#turn++ % this.addressCount];
-    }
-    this.state = "connecting";
-    const isHurried =
-      this.failures < this.addressCount && this.#learned.some((each) => each === this.#address);
-    this.#timeoutAt = this.clock.awake + (isHurried ? HURRIED_TIMEOUT_MS : CONNECT_TIMEOUT_MS);
-    return this.#address;
-  }
-
-  opened(hello: Buffer, hasPassword: boolean): void {
-    this.state = "greeting";
-    this.#timeoutAt = this.clock.awake + (hasPassword ? PASSWORD_TIMEOUT_MS : CONNECT_TIMEOUT_MS);
-    this.write(hello);
-  }
-
-  close(reason: string): void {
-    if (this.state === "closed") return;
-    this.problem = `${this.#address?.host}:${this.#address?.port}: ${reason}`;
-    if (this.state !== "attached") {
       const backoffMs = Math.min(FIRST_BACKOFF_MS * 2 ** this.failures++, MAX_BACKOFF_MS);
       this.#dialAt = this.clock.now + backoffMs * (1 - this.random() / 2);
+      this.#next = undefined;
     }
-    this.state = "closed";
-    this.isInDoubt = false;
-    this.#hello = undefined;
-    this.#frames = new FrameReader();
-    this.#output = [];
   }
 
-  /** Try the next node, and return before the session expires if that one is unreachable. */
-  leave(reason: string): void {
-    this.#fallback = this.#address;
-    this.close(reason);
-  }
-
-  received(chunk: Buffer): void {
-    const frames = this.#frames;
-    if (this.state === "attached") this.#timeoutAt = this.clock.awake + SILENCE_TIMEOUT_MS;
+  received(connection: Connection, chunk: Buffer): void {
+    if (connection === this.current) connection.timeoutAt = this.clock.awake + SILENCE_TIMEOUT_MS;
     try {
-      for (const body of frames.push(chunk)) {
-        if (frames !== this.#frames) return; // an earlier frame has closed the connection
-        if (!this.#hello) this.#helloReceived(protocol.decodeHello(body));
-        else this.#replyReceived(this.#hello, protocol.decodeReply(body));
+      for (const body of connection.frames.push(chunk)) {
+        if (!this.uses(connection)) return; // an earlier frame has closed it
+        if (!connection.hello) connection.hello = checkLevel(protocol.decodeHello(body));
+        else this.#replyReceived(connection, protocol.decodeReply(body));
       }
     } catch (error) {
       // A node at a learned address may belong to another cluster, with other users.
-      if (error instanceof NotAuthorized && this.#isAtGivenAddress) {
+      if (error instanceof NotAuthorized && this.#given.includes(connection.address)) {
         this.listener.loginRefused(error);
       }
-      this.close((error as Error).message);
+      this.close((error as Error).message, connection);
     }
   }
 
-  get #isAtGivenAddress(): boolean {
-    return this.#given.some((address) => address === this.#address);
-  }
-
-  #helloReceived(hello: NodeHello): void {
-    if (hello.level < protocol.LEVEL) throw new Error("the node is older than raftd 0.6.0");
-    this.#hello = hello;
-    this.write(protocol.encodeRequest(protocol.members, MEMBERS_ID));
-  }
-
-  #replyReceived(hello: NodeHello, { id, reply }: { id: number; reply: Fields }): void {
-    if (this.state !== "attached") {
+  #replyReceived(connection: Connection, { id, reply }: { id: number; reply: Fields }): void {
+    if (connection !== this.current) {
       const error = protocol.toError(reply);
       if (error) throw error;
-      if (id === MEMBERS_ID) this.#attach(hello, protocol.members.parse(reply, id));
+      if (id === MEMBERS_ID) this.#attach(connection, protocol.members.parse(reply, id));
     } else if (id === CHECK_ID) {
       this.isInDoubt = false;
       this.#checkedAt = this.clock.now;
@@ -158,36 +164,39 @@ export class Link {
     }
   }
 
-  #attach(hello: NodeHello, members: { clusterId: Buffer; addresses: Address[] }): void {
-    if (!this.#isAtGivenAddress && !this.#clusterId?.equals(members.clusterId)) {
+  #attach(connection: Connection, members: { clusterId: Buffer; addresses: Address[] }): void {
+    if (!this.#given.includes(connection.address) && !this.#clusterId?.equals(members.clusterId)) {
       throw new Error("the node belongs to another cluster");
     }
+    connection.state = "attached";
+    connection.timeoutAt = this.clock.awake + SILENCE_TIMEOUT_MS;
+    [this.current, this.#next] = [connection, undefined];
     this.#clusterId = members.clusterId;
     this.#learned = members.addresses.filter((address) => this.#isWorthLearning(address));
-    this.state = "attached";
+    this.isLeaving = false;
+    this.isInDoubt = false;
     this.failures = 0;
-    this.#fallback = undefined;
     this.#pingedAt = this.clock.now;
-    this.#timeoutAt = this.clock.awake + SILENCE_TIMEOUT_MS;
-    this.listener.attached(hello);
+    this.listener.attached(connection.hello as NodeHello);
   }
 
   #isWorthLearning({ host, port }: Address): boolean {
     const isKnown = this.#given.some((given) => given.host === host && given.port === port);
     const isWildcard = host === "0.0.0.0" || host === "::";
-    const leadsHere = isLoopback(host) && !isLoopback(this.#address?.host ?? "");
+    const leadsHere = isLoopback(host) && !isLoopback(this.current?.address.host ?? "");
     return port > 0 && !isKnown && !isWildcard && !leadsHere;
   }
 
   /** Close a connection whose node does not respond. */
   checkTimeout(): void {
-    if (this.state === "closed" || this.clock.awake < this.#timeoutAt) return;
     const reasons = {
       connecting: "timed out connecting",
       greeting: "handshake timed out: the node has no quorum, or this is not its client port",
       attached: "the node has stopped responding",
     };
-    this.close(reasons[this.state]);
+    for (const each of [this.current, this.#next]) {
+      if (each && this.clock.awake >= each.timeoutAt) this.close(reasons[each.state], each);
+    }
   }
 
   /** Send a ping if one is due. After a block, only the reply to a new ping restores trust. */
@@ -195,18 +204,15 @@ export class Link {
     const { now } = this.clock;
     if (now < this.#pingedAt + PING_INTERVAL_MS) return;
     const needsCheck = now > Math.max(this.#pingedAt, this.#checkedAt) + DOUBT_AFTER_MS;
-    this.write(protocol.encodeRequest(protocol.ping, needsCheck ? CHECK_ID : PING_ID));
+    this.current?.write(protocol.encodeRequest(protocol.ping, needsCheck ? CHECK_ID : PING_ID));
     this.isInDoubt ||= needsCheck;
     this.#pingedAt = now;
   }
+}
 
-  write(body: Buffer): void {
-    this.#output.push(headerFor(body), body);
-  }
-
-  takeOutput(): Buffer {
-    return Buffer.concat(this.#output.splice(0));
-  }
+function checkLevel(hello: NodeHello): NodeHello {
+  if (hello.level < protocol.LEVEL) throw new Error("the node is older than raftd 0.6.0");
+  return hello;
 }
 
 function isLoopback(host: string): boolean {

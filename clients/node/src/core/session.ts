@@ -91,7 +91,7 @@ export class Session {
   /** The listeners that know of the current outage. */
   #informed = new WeakSet<SessionListener>();
 
-  /** `wake` asks the driver to call `output` soon. */
+  /** `wake` asks the driver to call `flush` soon. */
   constructor(
     addresses: readonly Address[],
     readonly clock: Clock,
@@ -106,7 +106,7 @@ export class Session {
   }
 
   get isAttached(): boolean {
-    return this.link.state === "attached";
+    return this.link.current !== undefined;
   }
 
   get operationsInFlight(): number {
@@ -130,15 +130,14 @@ export class Session {
 
   // -- sending ------------------------------------------------------------------------------------
 
-  /** Return the bytes to send. */
-  output(): Buffer {
+  /** Write what can be sent to the current connection. */
+  flush(): void {
     for (const listener of this.listeners) listener.flush();
     this.#leaveDrainingNode();
     if (this.isAttached) {
       this.link.keepAlive();
       for (const lane of Object.values(this.#lanes)) this.#send(lane);
     }
-    return this.link.takeOutput();
   }
 
   #send(lane: Lane): void {
@@ -163,7 +162,8 @@ export class Session {
 
   get #mustHoldPuts(): boolean {
     const awaitsMergedPut = this.#lanes.operation.sent.has(this.#mergedId);
-    return awaitsMergedPut || this.#drained !== undefined || this.link.isInDoubt;
+    const { isInDoubt, isLeaving } = this.link;
+    return awaitsMergedPut || this.#drained !== undefined || isInDoubt || isLeaving;
   }
 
   #write(lane: Lane, id: number, sent: Sent): void {
@@ -176,7 +176,7 @@ export class Session {
       return;
     }
     lane.sent.set(id, sent);
-    this.link.write(body);
+    this.link.current?.write(body);
   }
 
   // -- receiving ----------------------------------------------------------------------------------
@@ -244,7 +244,7 @@ export class Session {
     const { error, calls } = this.#drained;
     this.#drained = undefined;
     if (++this.#drainingNodes < this.link.addressCount) {
-      this.link.leave("the node is draining");
+      this.link.isLeaving = true;
     } else {
       this.#drainingNodes = 0;
       for (const call of calls) reject(call, error);
@@ -304,8 +304,7 @@ export class Session {
     if (lanes.every(({ sent }) => !sent.size)) this.#repliedAt = clock.awake;
     // A node without a quorum still answers pings.
     const isCutOff = this.isAttached && clock.awake > this.#repliedAt + CUT_OFF_MS;
-    if (isCutOff && link.addressCount > 1)
-      link.leave("the node does not answer; it may have no quorum");
+    if (isCutOff && link.addressCount > 1) link.isLeaving = true;
     if (link.failures >= link.addressCount && this.listeners.size) {
       this.#reportOutage(new Unreachable(`no node is reachable; retrying: ${link.problem}`));
     }
