@@ -81,7 +81,8 @@ export class Link {
 
   #dialAt = 0;
   #pingedAt = 0;
-  #checkedAt = 0;
+  /** Whether a doubt has just been cleared. Another block must not hold the same puts again. */
+  #isChecked = false;
 
   constructor(
     addresses: readonly Address[],
@@ -158,7 +159,7 @@ export class Link {
       if (id === MEMBERS_ID) this.#attach(connection, protocol.members.parse(reply, id));
     } else if (id === CHECK_ID) {
       this.isInDoubt = false;
-      this.#checkedAt = this.clock.now;
+      this.#isChecked = true;
     } else if (id !== PING_ID) {
       this.listener.replied(id, reply);
     }
@@ -202,8 +203,9 @@ export class Link {
   /** Send a ping if one is due. After a block, only the reply to a new ping restores trust. */
   keepAlive(): void {
     const { now } = this.clock;
+    const needsCheck = !this.#isChecked && now > this.#pingedAt + DOUBT_AFTER_MS;
+    this.#isChecked = false;
     if (now < this.#pingedAt + PING_INTERVAL_MS) return;
-    const needsCheck = now > Math.max(this.#pingedAt, this.#checkedAt) + DOUBT_AFTER_MS;
     this.current?.write(protocol.encodeRequest(protocol.ping, needsCheck ? CHECK_ID : PING_ID));
     this.isInDoubt ||= needsCheck;
     this.#pingedAt = now;

@@ -28,6 +28,8 @@ export interface Request<T = unknown> {
   readonly fields: readonly Value[];
   /** The arguments, if the operation is a put. */
   readonly put?: Put;
+  /** Whether the request overtakes those that have not been sent. */
+  readonly isUrgent?: boolean;
   parse(reply: Fields, id: number): T;
 }
 
@@ -262,7 +264,7 @@ function change(tag: number, jobs: readonly Delivery[], ...fields: Value[]): Cha
   return operation([tag, jobs.map((job) => [job.id, job.token]), ...fields], ([, ids]) => ids);
 }
 
-export const touch = (jobs: readonly Delivery[]) => change(10, jobs);
+export const touch = (jobs: readonly Delivery[]) => ({ ...change(10, jobs), isUrgent: true });
 export const release = (jobs: readonly Delivery[]) => change(7, jobs);
 export const startTimeLimit = (jobs: readonly Delivery[]) => change(25, jobs);
 export const remove = (jobs: readonly Delivery[], result: Buffer = EMPTY) =>

@@ -25,6 +25,10 @@ import * as protocol from "./protocol.js";
 export const WAIT_SLICE_MS = 3000;
 /** Time without any reply to a pending request after which the node counts as cut off from the quorum. */
 const CUT_OFF_MS = WAIT_SLICE_MS + 3000;
+/** The places in flight that puts leave to other operations, and those leave to puts. */
+const RESERVED_PLACES = 16;
+/** No put is sent while this much is in flight, or later requests would wait in the socket. */
+const MAX_PUT_BYTES = 2 << 20;
 
 export type Callback<T> = (result: T | RaftdError) => void;
 
@@ -58,17 +62,45 @@ interface Sent {
   readonly request: Request;
   readonly calls: readonly Call[];
   isRepeat?: boolean;
+  bytes?: number;
 }
 
-/** The requests of one kind, which are sent in order, with at most `limit` in flight. */
+/** The requests of one kind, with at most `limit` in flight. Each queue is sent in order. */
 class Lane {
-  queue: Call[] = [];
+  /** Puts can be held back, so they have their own queue. No renewal or outcome waits for them. */
+  readonly queues = { others: [] as Call[], puts: [] as Call[] };
   readonly sent = new Map<number, Sent>();
 
-  constructor(readonly limit: number) {}
+  constructor(
+    private readonly limit: number,
+    private readonly reserved = 0,
+  ) {}
+
+  add(call: Call): void {
+    const queue = this.queues[isPut(call) ? "puts" : "others"];
+    if (call.request.isUrgent) queue.unshift(call);
+    else queue.push(call);
+  }
 
   requeue(calls: readonly Call[]): void {
-    this.queue = [...calls, ...this.queue].sort((a, b) => a.order - b.order);
+    for (const call of calls) this.add(call);
+    for (const queue of Object.values(this.queues)) queue.sort((a, b) => a.order - b.order);
+  }
+
+  /** The number of requests that each queue may send, and the bytes of puts. */
+  get room(): { others: number; puts: number; putBytes: number } {
+    let [puts, bytes] = [0, 0];
+    for (const sent of this.sent.values()) {
+      if (!isPut(sent)) continue;
+      puts++;
+      bytes += sent.bytes ?? 0;
+    }
+    const [free, share] = [this.limit - this.sent.size, this.limit - this.reserved];
+    return {
+      others: Math.min(free, share - (this.sent.size - puts)),
+      puts: Math.min(free, share - puts),
+      putBytes: MAX_PUT_BYTES - bytes,
+    };
   }
 }
 
@@ -77,7 +109,11 @@ export class Session {
   readonly listeners = new Set<SessionListener>();
 
   // A node stops reading at 128 pending operations and reads, and rejects more than 1,024 waits.
-  readonly #lanes = { operation: new Lane(96), read: new Lane(24), wait: new Lane(1000) };
+  readonly #lanes = {
+    operation: new Lane(96, RESERVED_PLACES),
+    read: new Lane(24),
+    wait: new Lane(1000),
+  };
   #hello: NodeHello | undefined;
   #lastId = 0;
   #lastOrder = 0;
@@ -117,11 +153,11 @@ export class Session {
   submit<T>(request: Request<T>, done: Callback<T>, timeoutMs?: number): () => void {
     const call: Call = {
       request,
-      order: ++this.#lastOrder,
+      order: request.isUrgent ? 0 : ++this.#lastOrder,
       deadline: timeoutMs === undefined ? undefined : this.clock.awake + timeoutMs,
       done: done as Callback<unknown>,
     };
-    this.#lanes[request.kind].queue.push(call);
+    this.#lanes[request.kind].add(call);
     this.wake();
     return () => {
       call.done = undefined;
@@ -137,20 +173,31 @@ export class Session {
     if (this.isAttached) {
       this.link.keepAlive();
       for (const lane of Object.values(this.#lanes)) this.#send(lane);
+      this.#sendPuts(this.#lanes.operation);
     }
   }
 
   #send(lane: Lane): void {
-    const { queue, sent } = lane;
-    const endOfPuts = lane === this.#lanes.operation ? queue.findLastIndex(isPut) + 1 : 0;
+    const queue = lane.queues.others;
+    if (!queue.length) return;
+    let [next, room] = [0, lane.room.others];
+    for (let call = queue[0]; call && room > 0; call = queue[++next]) {
+      if (!call.done) continue;
+      this.#write(lane, ++this.#lastId, { request: call.request, calls: [call] });
+      room--;
+    }
+    queue.splice(0, next);
+  }
+
+  #sendPuts(lane: Lane): void {
+    const queue = lane.queues.puts;
     const putAt = (index: number) => {
       const call = queue[index];
       return call?.done && !call.mustGoAlone ? call.request.put : undefined;
     };
     let next = 0;
-    for (let call = queue[0]; call && sent.size < lane.limit; call = queue[next]) {
-      if (call.done && isPut(call) && this.#mustHoldPuts) break;
-      const calls = queue.slice(next, next + measureRun(putAt, next, endOfPuts));
+    for (let call = queue[0]; call && !this.#mustHoldPuts; call = queue[next]) {
+      const calls = queue.slice(next, next + measureRun(putAt, next, queue.length));
       next += calls.length;
       if (!call.done) continue;
       const id = ++this.#lastId;
@@ -161,9 +208,9 @@ export class Session {
   }
 
   get #mustHoldPuts(): boolean {
-    const awaitsMergedPut = this.#lanes.operation.sent.has(this.#mergedId);
-    const { isInDoubt, isLeaving } = this.link;
-    return awaitsMergedPut || this.#drained !== undefined || isInDoubt || isLeaving;
+    const { sent, room } = this.#lanes.operation;
+    if (room.puts <= 0 || room.putBytes <= 0 || sent.has(this.#mergedId)) return true;
+    return this.#drained !== undefined || this.link.isInDoubt || this.link.isLeaving;
   }
 
   #write(lane: Lane, id: number, sent: Sent): void {
@@ -175,6 +222,7 @@ export class Session {
       for (const call of sent.calls) reject(call, error);
       return;
     }
+    sent.bytes = body.length;
     lane.sent.set(id, sent);
     this.link.current?.write(body);
   }
@@ -284,7 +332,9 @@ export class Session {
 
   #loginRefused(error: RaftdError): void {
     for (const lane of Object.values(this.#lanes)) {
-      for (const call of lane.queue) if (call.deadline !== undefined) reject(call, error);
+      for (const call of Object.values(lane.queues).flat()) {
+        if (call.deadline !== undefined) reject(call, error);
+      }
     }
     this.#reportOutage(error);
   }
@@ -315,10 +365,12 @@ export class Session {
   #expire(lane: Lane): void {
     const hasExpired = (call: Call) => call.done && (call.deadline ?? Infinity) <= this.clock.awake;
     const cause = this.isAttached ? "the node is busy or has no quorum" : this.link.problem;
-    for (const call of lane.queue) {
-      if (hasExpired(call)) reject(call, new Unreachable(`request timed out: ${cause}`));
+    for (const name of ["others", "puts"] as const) {
+      for (const call of lane.queues[name]) {
+        if (hasExpired(call)) reject(call, new Unreachable(`request timed out: ${cause}`));
+      }
+      lane.queues[name] = lane.queues[name].filter((call) => call.done);
     }
-    lane.queue = lane.queue.filter((call) => call.done);
     const TimeoutError = lane === this.#lanes.operation ? OutcomeUnknown : Unreachable;
     for (const { calls } of lane.sent.values()) {
       for (const call of calls) {

@@ -1,0 +1,70 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Clock } from "../dist/core/clock.js";
+import { FrameReader, headerFor } from "../dist/core/frames.js";
+import { decode, encode } from "../dist/core/msgpack.js";
+import * as protocol from "../dist/core/protocol.js";
+import { Session } from "../dist/core/session.js";
+import { toPut } from "../dist/puts.js";
+
+const [PUT, RELEASE, TOUCH, OPERATION] = [1, 7, 10, 20];
+const JOB = { id: 1, token: 1 };
+const ignore = () => {};
+
+/** Return an attached session whose node replies only through `receive`. */
+function attach() {
+  const session = new Session([{ host: "node", port: 1 }], new Clock(0), () => 0, ignore);
+  const connection = session.link.dial();
+  const receive = (body) =>
+    session.link.received(connection, Buffer.concat([headerFor(body), body]));
+  const hello = encode(["c", 1, 99, 1, 1, 0, 0, 0, protocol.LEVEL]);
+  receive(Buffer.concat([Buffer.from("raftd-client\x01"), hello]));
+  receive(encode([-1, 1, [43, "c", 1, true, [Buffer.from("id"), [1], [], [], new Map()]]]));
+  return {
+    receive,
+    block: (ms) => session.clock.advanceTo(session.clock.now + ms),
+    submit(request, count = 1) {
+      for (let index = 0; index < count; index++) session.submit(request, ignore);
+    },
+    /** Return the tags of the operations that the session sends. */
+    flush() {
+      session.flush();
+      const requests = new FrameReader().push(connection.takeOutput()).map((body) => decode(body));
+      return requests.filter(([tag]) => tag === OPERATION).map((request) => request[4][0]);
+    },
+  };
+}
+
+const put = (body) => protocol.put(toPut("tube", { body, unique: "not merged" }));
+
+test("after a block, only puts wait for the reply to a ping, and only once", () => {
+  const { receive, block, submit, flush } = attach();
+  block(5000);
+  for (const request of [put("x"), protocol.touch([JOB]), protocol.release([JOB])]) submit(request);
+  assert.deepEqual(flush(), [TOUCH, RELEASE]);
+  receive(encode([-3, 0, [42]]));
+  block(5000);
+  assert.deepEqual(flush(), [PUT]);
+});
+
+test("many or large puts leave room for a worker's requests", () => {
+  for (const [body, expected] of [
+    ["x", 80],
+    [Buffer.alloc(1 << 20), 2],
+  ]) {
+    const { submit, flush } = attach();
+    submit(put(body), 200);
+    assert.equal(flush().length, expected);
+    submit(protocol.release([JOB]));
+    assert.deepEqual(flush(), [RELEASE]);
+  }
+});
+
+test("many outcomes delay neither a touch nor a put", () => {
+  const { submit, flush } = attach();
+  submit(protocol.release([JOB]), 200);
+  submit(put("x"));
+  submit(protocol.touch([JOB]));
+  const tags = flush();
+  assert.deepEqual([tags[0], tags.at(-1)], [TOUCH, PUT]);
+});
