@@ -28,7 +28,6 @@ const MAX_ROOM_DELAY_MS = 1000;
 export interface AttemptHost {
   readonly subscription: Subscription;
   readonly tubes: readonly string[];
-  startSoon(start: () => void): void;
   handler(job: Job): unknown;
   completed(job: Job, result: unknown): void;
   failed(job: Job, error: Error): void;
@@ -43,7 +42,7 @@ export class Attempt implements JobContext {
   readonly done: Promise<void>;
   readonly #job: Job;
   readonly #successors: Put[] = [];
-  #startedAt = performance.now();
+  readonly #startedAt = performance.now();
   #aborted: JobAborted | undefined;
   /** Stops waiting for the handler. Undefined once the handler has ended. */
   #end: ((ending: Ending) => void) | undefined;
@@ -54,7 +53,18 @@ export class Attempt implements JobContext {
     readonly reservation: Reservation,
   ) {
     this.#job = new Job(this);
-    this.done = this.#run();
+    this.done = new Promise<Ending>((end) => {
+      this.#end = end;
+    }).then((ending) => this.#finish(ending));
+  }
+
+  async callHandler(): Promise<void> {
+    try {
+      const value = await this.host.handler(this.#job);
+      this.#end?.(value instanceof Verdict ? { thrown: value } : { value });
+    } catch (thrown) {
+      this.#end?.({ thrown });
+    }
   }
 
   addSuccessor(put: Put): void {
@@ -77,9 +87,8 @@ export class Attempt implements JobContext {
     this.#end?.({ thrown: this.#aborted });
   }
 
-  async #run(): Promise<void> {
+  async #finish(ending: Ending): Promise<void> {
     const { host, reservation } = this;
-    const ending = await this.#callHandler();
     this.#end = undefined;
     clearTimeout(this.#abortTimer);
     // A job with successors keeps its slot until they are accepted, so a full pipeline slows down.
@@ -93,24 +102,6 @@ export class Attempt implements JobContext {
       this.#freeSlot();
       host.subscription.forget(reservation);
     }
-  }
-
-  #callHandler(): Promise<Ending> {
-    return new Promise((end) => {
-      this.#end = end;
-      // The handler starts after the driver has sent the outcomes of earlier jobs. If it crashes
-      // the process, the cluster then blames this job.
-      this.host.startSoon(async () => {
-        this.#startedAt = performance.now();
-        try {
-          if (this.#aborted) throw this.#aborted;
-          const value = await this.host.handler(this.#job);
-          end(value instanceof Verdict ? { thrown: value } : { value });
-        } catch (thrown) {
-          end({ thrown });
-        }
-      });
-    });
   }
 
   #freeSlot(): void {

@@ -1,7 +1,15 @@
-/** The client's sockets and periodic timer. The driver makes no decisions of its own. */
+/**
+ * The client's sockets, and its place in the event loop, which handlers may block.
+ *
+ * The client acts in a *turn*, an immediate that first sends and then calls handlers. Turns are
+ * also the only reliable time to send: TLS holds a write until the previous one has completed,
+ * which happens just before the immediates run.
+ */
 
 import { randomBytes } from "node:crypto";
 import net from "node:net";
+import { performance } from "node:perf_hooks";
+import timers from "node:timers";
 import tls from "node:tls";
 import { Clock, TICK_MS } from "./core/clock.js";
 import type { Connection } from "./core/link.js";
@@ -9,12 +17,18 @@ import { encodeHello } from "./core/protocol.js";
 import { Session } from "./core/session.js";
 import type { ClusterUrl } from "./url.js";
 
+// Fake timers in an application's tests would drop a scheduled turn.
+const { clearInterval, setImmediate, setInterval } = timers;
+const { nextTick } = process;
+
 export class Driver {
   readonly session: Session;
   readonly #sessionToken = randomBytes(16);
   readonly #sockets = new Map<Connection, net.Socket>();
   #timer: NodeJS.Timeout | undefined;
-  #isTurnScheduled = false;
+  #nextTurn: NodeJS.Immediate | undefined;
+  /** Whether anything has happened since the last turn. */
+  #isAwake = false;
   #holds = 0;
   #sentAt = 0;
 
@@ -23,32 +37,21 @@ export class Driver {
     private readonly name: string,
   ) {
     const clock = new Clock(performance.now());
-    this.session = new Session(url.addresses, clock, Math.random, () => this.#scheduleTurn());
+    this.session = new Session(url.addresses, clock, Math.random, () => this.#wake());
   }
 
   /** Keep the process alive, and reconnect if necessary, until the returned function is called. */
   hold(): () => void {
-    this.#timer ??= setInterval(() => this.#handle(() => this.session.tick()), TICK_MS);
+    this.#timer ??= setInterval(() => this.#tick(), TICK_MS);
     if (this.#holds++ === 0) this.#timer.ref();
     return () => {
       if (--this.#holds === 0) this.#timer?.unref();
     };
   }
 
-  /**
-   * Call `start` from the event loop. If earlier handlers have blocked it, first send their outcomes
-   * and renew the reservations. Otherwise, the blocks of all jobs that start together would add up.
-   */
-  startSoon(start: () => void): void {
-    setImmediate(() => {
-      if (performance.now() - this.#sentAt < TICK_MS) return start();
-      this.#scheduleTurn();
-      this.startSoon(start);
-    });
-  }
-
   close(): void {
     clearInterval(this.#timer);
+    this.session.listeners.clear();
     for (const connection of this.#sockets.keys()) {
       this.session.link.close("the client is closed", connection);
     }
@@ -60,24 +63,57 @@ export class Driver {
     this.session.clock.advanceTo(performance.now());
     event();
     this.#dropClosedSockets();
-    this.#scheduleTurn();
+    this.#wake();
   }
 
-  /** Send everything that accumulates in this turn of the event loop with one write. */
-  #scheduleTurn(): void {
-    if (this.#isTurnScheduled) return;
-    this.#isTurnScheduled = true;
-    setImmediate(() => {
-      this.#isTurnScheduled = false;
-      this.session.clock.advanceTo(performance.now());
-      this.session.flush();
-      for (const [connection, socket] of this.#sockets) {
-        const output = connection.takeOutput();
-        if (output.length) socket.write(output);
-      }
-      this.#sentAt = performance.now();
-      const connection = this.#holds ? this.session.link.dial() : undefined;
-      if (connection) this.#connect(connection);
+  #tick(): void {
+    this.#handle(() => this.session.tick());
+    this.#send(); // after a block, the next one can begin before the turn
+    this.session.clock.pollStarted();
+  }
+
+  /** Ask for a turn, which sends everything that has accumulated by then with one write. */
+  #wake(): void {
+    this.#isAwake = true;
+    this.#nextTurn ??= setImmediate(() => this.#turn());
+    this.#nextTurn.ref();
+  }
+
+  #turn(): void {
+    const { session } = this;
+    // A worker always has a turn scheduled, so that it precedes the immediate of any handler that
+    // yields. Without a reference, it does not keep the event loop spinning.
+    this.#nextTurn = session.listeners.size ? setImmediate(() => this.#turn()).unref() : undefined;
+    session.clock.advanceTo(performance.now());
+    session.clock.pollEnded();
+    if (!this.#isAwake && session.clock.now < this.#sentAt + TICK_MS) return;
+
+    this.#isAwake = false;
+    const start = session.takeJob(true);
+    this.#send();
+    const connection = this.#holds ? session.link.dial() : undefined;
+    if (connection) this.#connect(connection);
+    if (start) this.#startJobs(start);
+  }
+
+  #send(): void {
+    this.session.flush();
+    for (const [connection, socket] of this.#sockets) {
+      const output = connection.takeOutput();
+      if (output.length) socket.write(output);
+    }
+    this.#sentAt = this.session.clock.now;
+  }
+
+  /** Start a job, and then further jobs until their handlers have used up the turn. */
+  #startJobs(start: () => void): void {
+    const { session } = this;
+    this.#wake();
+    start();
+    afterMicrotasks(() => {
+      session.clock.advanceTo(performance.now());
+      const next = session.clock.now < this.#sentAt + TICK_MS && session.takeJob(false);
+      if (next) this.#startJobs(next);
     });
   }
 
@@ -114,6 +150,11 @@ export class Driver {
       this.#sockets.delete(connection);
     }
   }
+}
+
+/** Call `callback` when the code that has just run has reached an `await` that really waits. */
+function afterMicrotasks(callback: () => void): void {
+  void Promise.resolve().then(() => nextTick(callback));
 }
 
 /** OpenSSL sets a readable `reason`. If a host has several addresses, the message is empty. */

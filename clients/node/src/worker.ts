@@ -1,4 +1,4 @@
-import { AsyncLocalStorage } from "node:async_hooks";
+import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import { EventEmitter } from "node:events";
 import * as check from "./arguments.js";
 import { Attempt, type AttemptHost } from "./attempt.js";
@@ -75,15 +75,16 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
       driver.session,
       { tubes, concurrency, prefetch },
       {
-        start: (reservation) => this.#start(new Attempt(host, reservation)),
+        start: (reservation) =>
+          this.#inOwnContext(() => this.#start(new Attempt(host, reservation))),
         abort: (reservation, reason) => this.#attempts.get(reservation)?.abort(reason),
-        error: (error) => this.#reportError(error),
+        // No listener may run between the decision to start a job and the call of its handler.
+        error: (error) => queueMicrotask(() => this.#reportError(error)),
       },
     );
     const host: AttemptHost = {
       subscription: this.#subscription,
       tubes,
-      startSoon: (start) => this.#inOwnContext(() => driver.startSoon(start)),
       handler: (job) => handler(job as J),
       completed: (job, result) => this.#notify("completed", [job, result]),
       failed: (job, error) => this.#reportFailure(job, error),
@@ -126,6 +127,8 @@ export class Worker<J = Job, Result = unknown> extends EventEmitter<WorkerEvents
   #start(attempt: Attempt): void {
     this.#attempts.set(attempt.reservation, attempt);
     void attempt.done.then(() => this.#attempts.delete(attempt.reservation));
+    // With a resource of its own, a handler that calls `enterWith` does not affect later jobs.
+    void new AsyncResource("raftd.job").runInAsyncScope(() => attempt.callHandler());
   }
 
   #attemptsEnded(): Promise<unknown> {

@@ -18,5 +18,5 @@ test("a handler that blocks the event loop for 40 seconds keeps its job", async 
   const { outcome, failures } = await queue.wait(id);
   assert.deepEqual([outcome, failures, attempts], ["done", 0, [1]]);
   assert.equal((await queue.stats("other")).ready, 2);
-  assert.match(queue.logged.join(), /the event loop was blocked for 4\d{4} ms/);
+  assert.match(queue.logged.join(), /was not renewed for up to 4\d{4} ms/);
 });

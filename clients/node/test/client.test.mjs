@@ -104,6 +104,17 @@ test("an invalid URL is rejected without showing its secrets", () => {
   }
 });
 
+test("fake timers do not stop the client", async (t) => {
+  const program = startProgram(
+    t,
+    `import { Client } from "raftd";
+     const queue = new Client("${cluster.url}");
+     for (const name of ["setImmediate", "setInterval", "setTimeout"]) globalThis[name] = () => {};
+     console.log(await queue.put("fake", { json: 1 }) > 0);`,
+  );
+  assert.deepEqual([await program.status, program.output], [0, "true\n"]);
+});
+
 test("a pending call keeps the process alive, and an idle client does not", async (t) => {
   const program = startProgram(
     t,

@@ -42,6 +42,8 @@ export interface SessionListener {
   tick(): void;
   /** Submit the requests that have accumulated. The session is about to send. */
   flush(): void;
+  /** See `Session.takeJob`. */
+  takeJob(willSend: boolean): (() => void) | undefined;
 }
 
 interface Call {
@@ -162,6 +164,26 @@ export class Session {
     return () => {
       call.done = undefined;
     };
+  }
+
+  /**
+   * Begin the attempt of a job, and return the function that calls its handler. The driver must
+   * call it at once or, with `willSend`, directly after sending. The workers take turns.
+   */
+  takeJob(willSend: boolean): (() => void) | undefined {
+    // A handler can block or crash the process, so no renewal or outcome may be left unsent.
+    const lane = this.#lanes.operation;
+    if (!this.isAttached || (willSend && lane.queues.others.length >= lane.room.others)) {
+      return undefined;
+    }
+    for (const listener of this.listeners) {
+      const start = listener.takeJob(willSend);
+      if (!start) continue;
+      this.listeners.delete(listener);
+      this.listeners.add(listener);
+      return start;
+    }
+    return undefined;
   }
 
   // -- sending ------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@
  * up jobs or credit, it ends the stream of jobs and opens another.
  *
  * Events only change the state. `flush` derives the requests from it, once in each turn of the
- * event loop.
+ * event loop. A job waits until `takeJob`, which directly precedes the call of its handler.
  */
 
 import { type AbortReason, OutcomeUnknown, RaftdError, Refused } from "../errors.js";
@@ -16,6 +16,8 @@ import * as protocol from "./protocol.js";
 import type { Callback, Session, SessionListener } from "./session.js";
 
 const TOUCHES_PER_TTR = 3;
+/** The part of its time to run that a job can go without a touch before the worker warns. */
+const WARNING_FRACTION = 0.5;
 const PROGRESS_INTERVAL_MS = 1000;
 /** Deliveries are confirmed at this size. A node stops pushing at 1 MiB. */
 const CONFIRM_BYTES = 256 << 10;
@@ -33,6 +35,7 @@ const BUSY_OPERATIONS = 4;
 const PROMPT_DELETES = 1000;
 
 export interface Reservation extends Delivery {
+  /** The earliest time at which the job can have reached the socket. */
   readonly arrivedAt: number;
   touchedAt: number;
   /** The progress that has not been sent yet. */
@@ -44,7 +47,7 @@ export interface Reservation extends Delivery {
 export type OutcomeCallback = Callback<boolean>;
 
 export interface Consumer {
-  /** Run a job, and then call `free` and `forget`. The handler must not start synchronously. */
+  /** Call the handler of a job now, and `free` and `forget` when it has ended. */
   start(job: Reservation): void;
   abort(job: Reservation, reason: AbortReason): void;
   error(error: RaftdError): void;
@@ -75,6 +78,8 @@ export class Subscription implements SessionListener {
   #waiting: Reservation[] = [];
   /** The jobs whose handlers occupy a slot, even if their reservations have ended. */
   readonly #running = new Set<Reservation>();
+  /** The slots that were free at the last flush, which has sent the outcomes of their jobs. */
+  #freeSlots = 0;
   readonly #deletes = new Map<Reservation, OutcomeCallback>();
   #deleteCount = 0;
 
@@ -91,7 +96,6 @@ export class Subscription implements SessionListener {
   readonly #adaptive: AdaptivePrefetch | undefined;
   #prefetch: number;
   #prefetchedAt = 0;
-  #tickedAt: number;
 
   constructor(
     private readonly session: Session,
@@ -101,7 +105,6 @@ export class Subscription implements SessionListener {
     const { tubes, concurrency, prefetch } = options;
     if (prefetch === undefined) this.#adaptive = new AdaptivePrefetch(session, tubes, concurrency);
     this.#prefetch = prefetch ?? 0;
-    this.#tickedAt = session.clock.now;
     session.listeners.add(this);
     session.wake();
   }
@@ -147,13 +150,14 @@ export class Subscription implements SessionListener {
   // -- events of the session ----------------------------------------------------------------------
 
   attached(isResumed: boolean): void {
-    const jobs = [...this.#held.values()];
     this.#isSuspended = isResumed;
     if (isResumed) {
-      this.#touch(jobs); // this recovers the stop notices that were lost with the connection
+      this.#releaseWaiting((job) => !this.#canStart(job));
+      // This recovers the stop notices that were lost with the connection.
+      this.#touch([...this.#held.values()]);
     } else {
       this.#stream = undefined;
-      for (const job of jobs) this.#lose(job, "lost");
+      for (const job of [...this.#held.values()]) this.#lose(job, "lost");
     }
   }
 
@@ -176,8 +180,8 @@ export class Subscription implements SessionListener {
       this.#releaseWaiting(() => true);
       this.#refused(push.error);
     } else if (push.number > stream.received) {
-      const { now } = this.session.clock;
-      const job = { ...push.delivery, arrivedAt: now, touchedAt: now };
+      const arrivedAt = this.session.clock.now - this.session.clock.unreadMs;
+      const job = { ...push.delivery, arrivedAt, touchedAt: arrivedAt };
       stream.received = push.number;
       stream.credit = Math.max(0, stream.credit - 1);
       stream.unconfirmedBytes += job.body.length + 4 * job.headers.flat().join("").length;
@@ -187,35 +191,36 @@ export class Subscription implements SessionListener {
   }
 
   tick(): void {
-    const { now } = this.session.clock;
-    const jobs = [...this.#held.values()];
-    const blockedMs = now - this.#tickedAt;
-    this.#tickedAt = now;
-    const endangered = jobs.find(
-      (job) => Math.min(blockedMs, now - job.arrivedAt) > job.ttrMs / TOUCHES_PER_TTR,
-    );
-    if (endangered) this.consumer.error(explainBlock(blockedMs, endangered));
-
-    if (this.session.isAttached) {
-      this.#touch(jobs.filter((job) => now >= job.touchedAt + job.ttrMs / TOUCHES_PER_TTR));
-      for (const job of jobs) this.#sendProgress(job);
-    }
-    this.#releaseWaiting((job) => !this.#canStart(job));
+    if (this.session.isAttached) for (const job of this.#held.values()) this.#sendProgress(job);
     if (this.#adaptive && this.#stream) this.#adapt(this.#adaptive, this.#stream);
   }
 
   flush(): void {
+    this.#renew();
     const isStopping = this.#onStopped !== undefined;
     const isBusy = this.session.operationsInFlight >= BUSY_OPERATIONS;
     const mayCollect = this.#prefetch > 0 && this.#deleteCount > PROMPT_DELETES && !isStopping;
     if (!(isBusy && mayCollect)) this.#sendDeletes();
-    if (!isStopping) this.#startJobs();
+    this.#freeSlots = this.options.concurrency - this.#running.size;
 
     if (this.#isChanging) return;
     if (this.#stream && (isStopping || this.#stream.mustEnd)) this.#unsubscribe(this.#stream);
     else if (this.#stream) this.#sendCredit(this.#stream);
     else if (!isStopping) this.#subscribe();
     else if (!this.#pendingRequests && !this.#held.size) this.#close();
+  }
+
+  takeJob(willSend: boolean): (() => void) | undefined {
+    const freeSlots = willSend ? this.options.concurrency - this.#running.size : this.#freeSlots;
+    if (freeSlots <= 0 || this.#onStopped || this.#stream?.mustEnd) return undefined;
+    const job = this.#waiting.find((job) => this.#canStart(job));
+    // The start of a time limit must be sent before the handler is called.
+    if (!job || (job.timeLimitMs && !willSend)) return undefined;
+    if (job.timeLimitMs) this.#change(protocol.startTimeLimit, [job]);
+    this.#waiting.splice(this.#waiting.indexOf(job), 1);
+    this.#running.add(job);
+    this.#freeSlots--;
+    return () => this.consumer.start(job);
   }
 
   /** This can happen after the worker has given up waiting, because a stream could still open. */
@@ -302,21 +307,17 @@ export class Subscription implements SessionListener {
     return !job.isCancelled && !hasExpired;
   }
 
-  #startJobs(): void {
-    if (this.#stream?.mustEnd) return;
-    const limited = [];
-    while (this.#running.size < this.options.concurrency) {
-      const job = this.#waiting.shift();
-      if (!job) break;
-      if (this.#canStart(job)) {
-        if (job.timeLimitMs) limited.push(job);
-        this.#running.add(job);
-        this.consumer.start(job);
-      } else {
-        this.#release([job]);
-      }
-    }
-    this.#change(protocol.startTimeLimit, limited);
+  /** Touch the jobs that are due, except the waiting jobs for which it may be too late. */
+  #renew(): void {
+    const { now } = this.session.clock;
+    const isOlder = (job: Reservation, part: number) => now >= job.touchedAt + part * job.ttrMs;
+    const due = this.session.isAttached
+      ? [...this.#held.values()].filter((job) => isOlder(job, 1 / TOUCHES_PER_TTR))
+      : [];
+    const late = due.find((job) => isOlder(job, WARNING_FRACTION));
+    if (late) this.consumer.error(explainBlock(now - late.touchedAt, late));
+    this.#releaseWaiting((job) => !this.#canStart(job));
+    this.#touch(due.filter((job) => this.isHeld(job)));
   }
 
   #sendDeletes(): void {
@@ -395,9 +396,10 @@ function removeOnce(ids: number[], id: number): boolean {
   return index >= 0;
 }
 
-function explainBlock(blockedMs: number, job: Reservation): RaftdError {
+function explainBlock(elapsedMs: number, job: Reservation): RaftdError {
   return new RaftdError(
-    `the event loop was blocked for ${Math.round(blockedMs)} ms, and job ${job.id} has a time to ` +
-      `run of ${job.ttrMs} ms; raise ttrMs, or move the work to a worker thread`,
+    `the event loop was blocked, so job ${job.id} was not renewed for up to ` +
+      `${Math.round(elapsedMs)} ms, and its time to run is ${job.ttrMs} ms; ` +
+      "raise ttrMs, or move the work to a worker thread",
   );
 }
