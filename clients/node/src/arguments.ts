@@ -10,10 +10,15 @@ export function invalid(name: string, expected: string, value: unknown): TypeErr
   return new TypeError(`${name} must be ${expected}, not ${shown}`);
 }
 
+/** Return an object with named values. A collection such as a Map would seem to be empty. */
+export function record<T extends object>(name: string, value: T): T {
+  if (typeof value === "object" && value && !(Symbol.iterator in value)) return value;
+  throw invalid(name, "a plain object", value);
+}
+
 /** Reject a misspelled option, which would otherwise have no effect. */
 export function checkOptions(options: object, known: readonly string[]): void {
-  if (typeof options !== "object" || !options) throw invalid("options", "an object", options);
-  const unknown = Object.keys(options).find((name) => !known.includes(name));
+  const unknown = Object.keys(record("options", options)).find((name) => !known.includes(name));
   if (unknown) throw new TypeError(`unknown option ${unknown}; expected ${known.join(", ")}`);
 }
 

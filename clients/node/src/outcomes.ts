@@ -28,19 +28,15 @@ export function toOutcome(job: Delivery, thrown: unknown): { change: Change; isF
   let change = protocol.fail(job, failure);
   try {
     if (thrown instanceof Snooze) {
-      return { change: protocol.snooze(job, clampDelay(thrown.delayMs)), isFailure: false };
+      return { change: protocol.snooze(job, thrown.delayMs), isFailure: false };
     }
-    if (thrown instanceof Retry) change = protocol.fail(job, failure, clampDelay(thrown.delayMs));
+    if (thrown instanceof Retry) change = protocol.fail(job, failure, thrown.delayMs);
     if (thrown instanceof Bury) change = protocol.bury(job, failure);
     if (thrown instanceof DeadLetter) change = protocol.deadLetter(job, failure);
   } catch {
     // Even `instanceof` throws for a revoked proxy, which is an ordinary failure.
   }
   return { change, isFailure: true };
-}
-
-function clampDelay(delayMs: number): number {
-  return Math.min(Math.max(Math.ceil(delayMs) || 0, 0), protocol.MAX_DURATION_MS);
 }
 
 /** Return a thrown value as an Error. This never throws. */

@@ -83,6 +83,7 @@ export function toSuccessor(tube: string, options: Payload & JobOptions): Put {
 function build(tube: string, payloads: Payload[], options: PutOptions): Put {
   const { priority = DEFAULT_PRIORITY, headers = {}, copyTo = [], idempotencyKey, group } = options;
   check.integer("priority", priority, 0, 0xffff_ffff);
+  check.record("headers", headers);
   if (!Array.isArray(copyTo)) throw check.invalid("copyTo", "an array", copyTo);
   const delayMs = toDelayMs(options);
   const ttrMs = check.duration("ttrMs", options.ttrMs ?? DEFAULT_TTR_MS);

@@ -1,3 +1,6 @@
+import * as check from "./arguments.js";
+import { MAX_DURATION_MS } from "./core/protocol.js";
+
 /** An error that a handler throws to decide what happens to its job. */
 export abstract class Verdict extends Error {
   override get name(): string {
@@ -11,7 +14,7 @@ export class Retry extends Verdict {
 
   constructor(message: string, options: ErrorOptions & { delayMs: number }) {
     super(message, options);
-    this.delayMs = options.delayMs;
+    this.delayMs = toDelayMs(options, ["delayMs", "cause"]);
   }
 }
 
@@ -19,7 +22,8 @@ export class Retry extends Verdict {
 export class Snooze extends Verdict {
   readonly delayMs: number;
 
-  constructor({ delayMs }: { delayMs: number }) {
+  constructor(options: { delayMs: number }) {
+    const delayMs = toDelayMs(options, ["delayMs"]);
     super(`run again in ${delayMs} ms`);
     this.delayMs = delayMs;
   }
@@ -30,3 +34,11 @@ export class Bury extends Verdict {}
 
 /** A permanent failure. The job moves to the dead letter tube, or is buried if there is none. */
 export class DeadLetter extends Verdict {}
+
+function toDelayMs(options: { delayMs: number }, known: readonly string[]): number {
+  check.checkOptions(options, known);
+  return check.duration(
+    "delayMs",
+    options.delayMs === Infinity ? MAX_DURATION_MS : options.delayMs,
+  );
+}

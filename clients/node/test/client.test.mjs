@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
-import { Client, KeyReused, NotFound, TimedOut, TooLarge, Unreachable } from "raftd";
+import { Client, KeyReused, NotFound, Retry, Snooze, TimedOut, TooLarge, Unreachable } from "raftd";
 import { Cluster, startProgram } from "./cluster.mjs";
 
 const cluster = await Cluster.start();
@@ -86,9 +86,15 @@ test("invalid arguments are named", async (t) => {
     [{ json: 1, delayMs: Number.NaN }, /delayMs must be/],
     [{ json: 1, priority: 0.5 }, /priority must be/],
     [{ json: 1, headers: { n: 1 } }, /n must be a string/],
+    [{ json: 1, headers: new Map([["a", "b"]]) }, /headers must be a plain object/],
+    [{ json: 1, headers: new Headers({ a: "b" }) }, /headers must be a plain object/],
     [{ json: 1, unique: "👍"[0] }, /unique must be valid Unicode/],
   ]) {
     await assert.rejects(queue.put("invalid", options), { name: "TypeError", message });
+  }
+  for (const options of [60_000, { delay: 1 }, { delayMs: Number.NaN }, { delayMs: -1 }, {}]) {
+    assert.throws(() => new Snooze(options), TypeError);
+    assert.throws(() => new Retry("later", options), TypeError);
   }
   assert.throws(() => queue.work("a b", () => {}), /tube name/);
   assert.throws(() => queue.work("a", () => {}, { concurrency: 0 }), /concurrency must be/);
