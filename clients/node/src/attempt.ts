@@ -16,7 +16,7 @@ import {
 } from "./errors.js";
 import { Job, type JobContext } from "./job.js";
 import { asError, describe, toOutcome, toResult } from "./outcomes.js";
-import { Verdict } from "./verdicts.js";
+import { kindOf } from "./verdicts.js";
 
 /** The time that a handler has to end after its signal, before it loses its slot. */
 const ABORT_TIMEOUT_MS = 5000;
@@ -61,7 +61,7 @@ export class Attempt implements JobContext {
   async callHandler(): Promise<void> {
     try {
       const value = await this.host.handler(this.#job);
-      this.#end?.(value instanceof Verdict ? { thrown: value } : { value });
+      this.#end?.(kindOf(value) ? { thrown: value } : { value });
     } catch (thrown) {
       this.#end?.({ thrown });
     }

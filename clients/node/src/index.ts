@@ -19,5 +19,5 @@ export type { JobInfo, JobResult, TubeStats } from "./core/protocol.js";
 export * from "./errors.js";
 export type { Job } from "./job.js";
 export type { JobOptions, Payload, PutManyOptions, PutOptions, UniqueOptions } from "./puts.js";
-export * from "./verdicts.js";
+export { Bury, DeadLetter, Retry, Snooze, Verdict } from "./verdicts.js";
 export type { Handler, StopOptions, Worker, WorkerEvents, WorkOptions } from "./worker.js";

@@ -4,7 +4,7 @@ import { inspect } from "node:util";
 import { isNativeError, isUint8Array } from "node:util/types";
 import type { Change, Delivery, Failure } from "./core/protocol.js";
 import * as protocol from "./core/protocol.js";
-import { Bury, DeadLetter, Retry, Snooze, Verdict } from "./verdicts.js";
+import { kindOf, type Retry, type Snooze } from "./verdicts.js";
 
 const MAX_MESSAGE_LENGTH = 1024;
 const MAX_STACK_LENGTH = 4096;
@@ -25,18 +25,18 @@ function stringify(value: unknown): string {
 /** Return the operation for a job whose handler has thrown, and whether it records a failure. */
 export function toOutcome(job: Delivery, thrown: unknown): { change: Change; isFailure: boolean } {
   const failure = describe(thrown);
-  let change = protocol.fail(job, failure);
-  try {
-    if (thrown instanceof Snooze) {
-      return { change: protocol.snooze(job, thrown.delayMs), isFailure: false };
-    }
-    if (thrown instanceof Retry) change = protocol.fail(job, failure, thrown.delayMs);
-    if (thrown instanceof Bury) change = protocol.bury(job, failure);
-    if (thrown instanceof DeadLetter) change = protocol.deadLetter(job, failure);
-  } catch {
-    // Even `instanceof` throws for a revoked proxy, which is an ordinary failure.
+  switch (kindOf(thrown)) {
+    case "Snooze":
+      return { change: protocol.snooze(job, (thrown as Snooze).delayMs), isFailure: false };
+    case "Retry":
+      return { change: protocol.fail(job, failure, (thrown as Retry).delayMs), isFailure: true };
+    case "Bury":
+      return { change: protocol.bury(job, failure), isFailure: true };
+    case "DeadLetter":
+      return { change: protocol.deadLetter(job, failure), isFailure: true };
+    default:
+      return { change: protocol.fail(job, failure), isFailure: true };
   }
-  return { change, isFailure: true };
 }
 
 /** Return a thrown value as an Error. This never throws. */
@@ -61,7 +61,7 @@ export function describe(thrown: unknown): Failure {
 }
 
 function toMessage(thrown: unknown): string {
-  if (thrown instanceof Verdict && thrown.message) return String(thrown.message);
+  if (isError(thrown) && kindOf(thrown) && thrown.message) return String(thrown.message);
   if (isError(thrown)) return Error.prototype.toString.call(thrown);
   return typeof thrown === "string" && thrown ? thrown : inspect(thrown);
 }

@@ -1,5 +1,10 @@
+import { isNativeError } from "node:util/types";
 import * as check from "./arguments.js";
 import { MAX_DURATION_MS } from "./core/protocol.js";
+
+/** Unlike a class, this symbol is the same in all copies of the package. */
+const KIND = Symbol.for("raftd.verdict");
+type Kind = "Retry" | "Snooze" | "Bury" | "DeadLetter";
 
 /** An error that a handler throws to decide what happens to its job. */
 export abstract class Verdict extends Error {
@@ -34,6 +39,15 @@ export class Bury extends Verdict {}
 
 /** A permanent failure. The job moves to the dead letter tube, or is buried if there is none. */
 export class DeadLetter extends Verdict {}
+
+for (const [value, type] of Object.entries({ Retry, Snooze, Bury, DeadLetter })) {
+  Object.defineProperty(type.prototype, KIND, { value });
+}
+
+/** Return the kind of a verdict, or undefined for any other value. */
+export function kindOf(value: unknown): Kind | undefined {
+  return isNativeError(value) ? Reflect.get(value, KIND) : undefined;
+}
 
 function toDelayMs(options: { delayMs: number }, known: readonly string[]): number {
   check.checkOptions(options, known);

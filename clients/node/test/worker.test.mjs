@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
+import { createRequire } from "node:module";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Bury, DeadLetter, Retry, Snooze } from "raftd";
@@ -279,6 +280,18 @@ test("a returned verdict counts, and a logger that throws disturbs nothing", asy
   await until(() => warn.mock.callCount());
   assert.equal((await queue.peek(id)).state, "buried");
   assert.throws(() => cluster.connect(t, { logger: console.warn }), /a method warn/);
+});
+
+test("a verdict from another copy of the package counts", async (t) => {
+  const require = createRequire(import.meta.url);
+  delete require.cache[require.resolve("../dist/verdicts.js")];
+  const copy = require("../dist/verdicts.js");
+  assert.notEqual(copy.Bury, Bury);
+  const queue = cluster.connect(t);
+  const id = await queue.put("copy", { json: 1 });
+  queue.work("copy", () => new copy.Bury("no address"));
+  const { outcome, error } = await queue.wait(id);
+  assert.deepEqual([outcome, error], ["dead", "no address"]);
 });
 
 test("a client has as many workers as the cluster allows, and rejects more", async (t) => {
