@@ -14,6 +14,14 @@
  * the public API, and `attempt.ts` runs the handler for one job.
  */
 
+import * as errors from "./errors.js";
+import { Bury, DeadLetter, Retry, Snooze } from "./verdicts.js";
+
+// An error has the name of its class, which a minifier would change.
+for (const [value, type] of Object.entries({ ...errors, Bury, DeadLetter, Retry, Snooze })) {
+  Object.defineProperty(type, "name", { value });
+}
+
 export { Client, type ClientOptions, type Logger, type WaitOptions } from "./client.js";
 export type { JobInfo, JobResult, TubeStats } from "./core/protocol.js";
 export * from "./errors.js";

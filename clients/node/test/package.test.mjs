@@ -73,6 +73,18 @@ test("the guide's examples compile strictly and run, in both module systems", as
   await until(() => readme.output.includes("sending to"));
 });
 
+test("bundlers get ES modules, whose errors keep their names if classes are renamed", async () => {
+  const directory = path.join(project, "node_modules/raftd/dist/module");
+  fs.writeFileSync(path.join(directory, "package.json"), '{"type": "module"}');
+  const file = path.join(directory, "errors.js");
+  const source = fs.readFileSync(file, "utf8").replace("export class TimedOut", "class S");
+  fs.writeFileSync(file, `${source}export { S as TimedOut };`);
+  const program = `import { TimedOut } from "raftd";
+    console.log(import.meta.resolve("raftd"), new TimedOut().name);`;
+  const args = ["--conditions=module", "--input-type=module", "--eval", program];
+  assert.match(await run(process.execPath, args, { cwd: project }), /module\/index.js TimedOut\n$/);
+});
+
 test("the package has the version of raftd", async () => {
   assert.ok((await cluster.raftd("--version")).includes(JSON.parse(read("package.json")).version));
 });

@@ -47,7 +47,9 @@ export function decodeReply(body: Buffer): { id: number; reply: Fields } {
 }
 
 /** The rejection of a request that exceeds a limit of the session. */
-export class TooMany extends errors.Refused {}
+export class TooMany extends errors.Refused {
+  static override name = "TooMany";
+}
 
 /** Return the error for a reply that is a rejection. */
 export function toError([tag, ...fields]: Fields): errors.RaftdError | undefined {
