@@ -337,6 +337,7 @@ export interface JobResult extends Content {
   id: number;
   tube: string;
   outcome: "done" | "dead" | "cancelled" | "expired" | "removed";
+  /** The number of failed attempts, or 0 if the cluster has kept neither the job nor a result. */
   failures: number;
   /** The last error of a dead job, or the reason why a result is gone. */
   error: string;
