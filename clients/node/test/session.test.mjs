@@ -21,6 +21,7 @@ function attach() {
   receive(Buffer.concat([Buffer.from("raftd-client\x01"), hello]));
   receive(encode([-1, 1, [43, "c", 1, true, [Buffer.from("id"), [1], [], [], new Map()]]]));
   return {
+    link: session.link,
     receive,
     block: (ms) => session.clock.advanceTo(session.clock.now + ms),
     submit(request, count = 1) {
@@ -45,6 +46,16 @@ test("after a block, only puts wait for the reply to a ping, and only once", () 
   receive(encode([-3, 0, [42]]));
   block(5000);
   assert.deepEqual(flush(), [PUT]);
+});
+
+test("a client that is mostly blocked leaves a silent node after three pings", () => {
+  const { link, block, flush } = attach();
+  const dials = [1, 2, 3, 4].map(() => {
+    block(3000);
+    flush();
+    return link.dial() !== undefined;
+  });
+  assert.deepEqual(dials, [false, false, false, true]);
 });
 
 test("many or large puts leave room for a worker's requests", () => {

@@ -22,6 +22,8 @@ const HURRIED_TIMEOUT_MS = 500;
 const PASSWORD_TIMEOUT_MS = 5000;
 const PING_INTERVAL_MS = 1500;
 const SILENCE_TIMEOUT_MS = 4000;
+/** Pings without a reply after which the client leaves. In blocks, the timeout hardly advances. */
+const MAX_UNANSWERED_PINGS = 3;
 /** Time without a ping after which the session may have ended unnoticed. Nodes wait for 5 s. */
 const DOUBT_AFTER_MS = 4000;
 const FIRST_BACKOFF_MS = 50;
@@ -43,6 +45,8 @@ export interface LinkListener {
 export class Connection {
   state: "connecting" | "greeting" | "attached" = "connecting";
   hello: NodeHello | undefined;
+  /** The number of pings that were sent since data last arrived. */
+  unansweredPings = 0;
   readonly frames = new FrameReader();
   readonly #output: Buffer[] = [];
 
@@ -136,6 +140,7 @@ export class Link {
   }
 
   received(connection: Connection, chunk: Buffer): void {
+    connection.unansweredPings = 0;
     if (connection === this.current) connection.timeoutAt = this.clock.awake + SILENCE_TIMEOUT_MS;
     try {
       for (const body of connection.frames.push(chunk)) {
@@ -205,8 +210,9 @@ export class Link {
     const { now } = this.clock;
     const needsCheck = !this.#isChecked && now > this.#pingedAt + DOUBT_AFTER_MS;
     this.#isChecked = false;
-    if (now < this.#pingedAt + PING_INTERVAL_MS) return;
-    this.current?.write(protocol.encodeRequest(protocol.ping, needsCheck ? CHECK_ID : PING_ID));
+    if (!this.current || now < this.#pingedAt + PING_INTERVAL_MS) return;
+    if (this.current.unansweredPings++ >= MAX_UNANSWERED_PINGS) this.isLeaving = true;
+    this.current.write(protocol.encodeRequest(protocol.ping, needsCheck ? CHECK_ID : PING_ID));
     this.isInDoubt ||= needsCheck;
     this.#pingedAt = now;
   }
