@@ -59,7 +59,10 @@ from raftd.client.brokers.support import (
 )
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.base import Call
+from raftd.client.calls.jobs import check_subscription
 from raftd.client.calls.rights import ReadRights
+from raftd.client.core.core import Core
+from raftd.client.core.reservations import Subscription
 from raftd.client.internal import SessionKey
 from raftd.kombu.batch import PublishBatch
 from raftd.kombu.bindings import read_bindings, warn_of_hidden_bindings
@@ -307,14 +310,15 @@ class Channel(virtual.Channel):
     def _takes_turns(self) -> bool:
         """Whether the queues are served in turn.
 
-        A subscription prefers its first tube, so each message then needs a new subscription.
+        Each message then needs a new subscription, with another first tube. The cluster's own turns
+        would let the urgent messages of one queue starve the others, and need level 11.
         """
         return self.queue_order_strategy == "round_robin" and len(self._active_queues) > 1
 
     def set_concurrency(self, concurrency: int) -> None:
         """Declare the number of messages that the consumer processes at the same time."""
         # A worker calls this for each task, and the client would have to switch threads.
-        if self._jobs is not None and self._declared != (self._jobs, concurrency):
+        if self._jobs and not self._takes_turns and self._declared != (self._jobs, concurrency):
             self._jobs.set_concurrency(min(max(1, concurrency), MAX_PREFETCH))
             self._declared = self._jobs, concurrency
 
@@ -328,43 +332,58 @@ class Channel(virtual.Channel):
         (self._no_ack.add if no_ack else self._no_ack.discard)(queue)
         if lifetime.is_temporary:
             self._consumed.add(queue)
-        self._end_subscription()
+        self._subscribe()
 
     def basic_cancel(self, consumer_tag: str) -> None:
         super().basic_cancel(consumer_tag)
-        self._end_subscription()
+        if self._active_queues and not self.closed:  # Celery also cancels on closed channels
+            self._subscribe()
+        else:
+            self._end_subscription()
 
     def _end_subscription(self) -> None:
-        """End the subscription. `deliver_next` starts a new one for the current queues."""
         if self._jobs is not None:
             self._jobs.stop()
             self._jobs = None
-        if self.connection is not None:  # Celery also cancels consumers of closed channels
-            self.connection.wake()
 
-    def _update_subscription(self) -> None:
-        """Subscribe with the part of the prefetch count that earlier messages do not occupy."""
-        if self._jobs is None:
-            self._earlier = set(self._unfinished)
+    def _subscribe(self) -> Jobs:
+        """Replace the subscription with one that has no credit until `_update_prefetch`.
+
+        A queue without a watcher can expire, or be deleted as unused. The channel therefore stays
+        subscribed even if it has no room for a message, and sends both operations in one write.
+        """
+        client = self._client  # after a fork, this resets the channel
+        queues = {self.find_tube(queue): queue for queue in self._active_queues}
+        subscription = Subscription(check_subscription([*queues], 1).tubes, 0, self._transport.wake)
+        subscription.takes_turns = False
+        previous, self._jobs = self._jobs, Jobs(client, subscription)
+        self._subscribed, self._subscribed_prefetch = queues, 0
+        self._earlier = set(self._unfinished)
+
+        def send(core: Core, now_s: float) -> None:
+            if previous is not None:
+                core.unsubscribe(internal.find_subscription(previous), now_s)
+            core.subscribe(subscription, now_s)
+
+        internal.run_in_core(client, send)
+        self._transport.wake()
+        return self._jobs
+
+    def _update_prefetch(self) -> Jobs:
+        """Give the subscription the part of the prefetch count that earlier messages leave."""
+        jobs = self._jobs or self._subscribe()
         self._earlier = {tag for tag in self._earlier if tag in self._unfinished}
-        prefetch = min(self.qos.prefetch_count or _PREFETCH, MAX_PREFETCH) - len(self._earlier)
-        if self._takes_turns:
-            prefetch = min(prefetch, 1)
-        if self._jobs is None:
-            self._jobs = self._subscribe(prefetch) if prefetch > 0 else None
-        elif prefetch != self._subscribed_prefetch:
-            self._jobs.set_prefetch(max(1, prefetch))
-        self._subscribed_prefetch = prefetch
+        room = min(self.qos.prefetch_count or _PREFETCH, MAX_PREFETCH) - len(self._earlier)
+        prefetch = max(0, min(room, 1) if self._takes_turns else room)
 
-    def _subscribe(self, prefetch: int) -> Jobs:
-        self._subscribed = {self.find_tube(queue): queue for queue in self._active_queues}
-        jobs = self._client.jobs(
-            *self._subscribed,
-            prefetch=prefetch,
-            auto_start=not celery_worker_started.is_set(),
-            takes_turns=False,
-        )
-        jobs.on_arrival(self.connection.wake)
+        def send(core: Core, now_s: float) -> None:
+            subscription = internal.find_subscription(jobs)
+            subscription.auto_start = not celery_worker_started.is_set()
+            core.set_prefetch(subscription, prefetch, now_s)
+
+        if prefetch != self._subscribed_prefetch:
+            internal.run_in_core(self._client, send)
+            self._subscribed_prefetch = prefetch
         return jobs
 
     def deliver_next(self) -> bool:
@@ -373,14 +392,13 @@ class Channel(virtual.Channel):
             return False
         if self._transport.session != self._session:
             raise Unreachable("the cluster has ended the session and released its messages")
-        self._update_subscription()
-        while self._jobs is not None and (job := self._take(self._jobs)) is not None:
-            queue = self._subscribed[job.tube]
+        while (job := self._take(self._update_prefetch())) is not None:
+            queue, message = self._subscribed[job.tube], self._receive(job)
             if self._takes_turns:
-                self._end_subscription()
                 self._active_queues.remove(queue)
                 self._active_queues.append(queue)
-            if (message := self._receive(job)) is not None:
+                self._subscribe()
+            if message is not None:
                 if queue in self._no_ack:
                     self.qos.ack(message["properties"]["delivery_tag"])
                 self.connection._deliver(message, queue)

@@ -18,7 +18,7 @@ import pytest
 kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
 
 # These imports follow `importorskip`, because `raftd.kombu` requires kombu.
-from raftd.client import Client, Refused, TubeFull, Unreachable  # noqa: E402
+from raftd.client import Client, Refused, TubeFull, Unreachable, internal  # noqa: E402
 from raftd.client.brokers import support  # noqa: E402
 from raftd.client.brokers.batches import call_all  # noqa: E402
 from raftd.client.brokers.follow_ups import publish  # noqa: E402
@@ -143,6 +143,45 @@ def test_round_robin_obeys_the_prefetch_count(node_url, raftd):
             bodies(messages[1:])
 
 
+def test_round_robin_ignores_the_priorities_of_other_queues(node_url):
+    options = {"queue_order_strategy": "round_robin"}
+    with kombu.Connection(node_url, transport_options=options) as connection:
+        for name, priority in zip("aabb", (9, 9, 0, 0), strict=True):
+            connection.Producer().publish(name, routing_key=f"urgent-{name}", priority=priority)
+        queues = [kombu.Queue(f"urgent-{name}") for name in "ab"]
+        assert "".join(bodies(receive(connection, *queues, count=4))) == "abab"
+
+
+@pytest.mark.parametrize("strategy", ["priority", "round_robin"])
+def test_busy_consumer_watches_its_queues_until_they_are_cancelled(node_url, raftd, strategy):
+    first, second, third = queues = [kombu.Queue(f"q{uuid4()}", auto_delete=True) for _ in range(3)]
+    options, messages = {"queue_order_strategy": strategy}, []
+
+    def count_consumers():
+        connection.transport.raftd.flush()
+        return [raftd.stats(queue.name).watching for queue in queues]
+
+    with (
+        kombu.Connection(node_url, transport_options=options) as connection,
+        connection.Consumer(queues[:2], on_message=messages.append, prefetch_count=1) as consumer,
+    ):
+        for queue in queues:
+            connection.Producer().publish("message", routing_key=queue.name, declare=[queue])
+        assert count_consumers() == [1, 1, 0]
+        connection.drain_events(timeout=20)
+        assert count_consumers() == [1, 1, 0]
+        consumer.add_queue(third)
+        consumer.consume()
+        consumer.cancel_by_queue(first.name)
+        assert not consumer.channel.deliver_next()
+        assert count_consumers() == [0, 1, 1]
+        with kombu.Connection(node_url) as other, other.Consumer([second]):
+            pass
+        assert raftd.stats(second.name).ready == raftd.stats(third.name).ready == 1
+        consumer.cancel()
+        assert count_consumers() == [0, 0, 0]
+
+
 def test_prefetch_count_includes_the_messages_of_earlier_queues(connection, raftd):
     first, second = (kombu.Queue(f"q{uuid4()}") for _ in range(2))
     for queue in (first, first, second, second):
@@ -168,13 +207,9 @@ def test_prefetch_count_includes_the_messages_of_earlier_queues(connection, raft
 
 
 def test_prefetch_count_of_zero_requests_the_maximum(connection):
-    queue, client = kombu.Queue(f"q{uuid4()}"), connection.connect().raftd
-    with (
-        patch.object(client, "jobs", wraps=client.jobs) as subscribe,
-        connection.Consumer([queue], prefetch_count=0) as consumer,
-    ):
+    with connection.Consumer([kombu.Queue(f"q{uuid4()}")], prefetch_count=0) as consumer:
         consumer.channel.deliver_next()
-    assert subscribe.call_args.kwargs["prefetch"] == MAX_CREDIT
+        assert internal.find_subscription(consumer.channel._jobs).prefetch == MAX_CREDIT
 
 
 def test_unknown_order_strategy_is_rejected(node_url):
