@@ -126,6 +126,8 @@ class JobRequest(Request):
             self.raftd.report(self, "failed", error=error)
             super().on_timeout(soft, timeout)
         finally:
+            if not hasattr(self.task, "acks_on_timeout"):
+                self.reject(requeue=False)  # with gevent, older versions make no decision
             self._settle_or_requeue()
 
     def terminate(self, *arguments: Any, **options: Any) -> None:

@@ -148,6 +148,27 @@ def test_task_is_buried_at_its_hard_time_limit_even_if_its_failure_is_not_stored
     assert find_verdict(request).error.startswith("TimeLimitExceeded")
 
 
+@pytest.mark.parametrize("is_requeued", [True, False])
+def test_hard_time_limit_requeues_a_task_only_if_celery_does(is_requeued):
+    from celery.worker.request import Request
+
+    def trace():
+        pytest.fail("the pool is a mock")
+
+    def decide(request, soft, timeout):
+        if is_requeued:
+            request.reject(requeue=True)
+
+    request = receive(trace)
+    request.execute_using_pool(Mock())
+    # Before Celery 5.7, tasks have no `acks_on_timeout`, and gevent calls only `on_timeout`.
+    request._task = Mock(spec=["acks_late"], acks_late=True, acks_on_failure_or_timeout=False)
+    with patch.object(Request, "on_timeout", decide):
+        request.on_timeout(False, 1)
+    message = request.message
+    message.channel.basic_reject.assert_called_once_with(message.delivery_tag, is_requeued)
+
+
 def test_task_that_fails_at_its_soft_time_limit_is_deleted():
     def run():
         raise celery.exceptions.SoftTimeLimitExceeded
