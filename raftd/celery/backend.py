@@ -108,7 +108,7 @@ class RaftdBackend(KeyValueStoreBackend):
         self.app.AsyncResult._maybe_reraise_parent_error = _check_earlier_tasks
         groups.enable_read_ahead(self.app.GroupResult)
         transport_options = self.app.conf.get("result_backend_transport_options") or {}
-        default = self.app.conf.get(NAMESPACE_SETTING, DEFAULT_NAMESPACE)
+        default = self.app.conf.get(NAMESPACE_SETTING) or DEFAULT_NAMESPACE
         self._namespace = check_namespace(transport_options.get("namespace", default))
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: Meta | None = None) -> Any:

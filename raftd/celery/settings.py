@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import logging
 import re
+from functools import partial
 from weakref import WeakKeyDictionary
 
 from celery import Celery, signals
-from celery.app.defaults import _TO_OLD_KEY
+from celery.app.defaults import _TO_OLD_KEY, DEFAULTS
 from celery.app.utils import Settings
 from celery.exceptions import ImproperlyConfigured
 from celery.worker import WorkController
@@ -30,6 +31,11 @@ _RECOMMENDED = {
     "task_acks_late": True,
     "task_reject_on_worker_lost": True,
     "worker_prefetch_multiplier": 1,
+}
+#: The settings that contain the namespace, and the text that follows it.
+_SUFFIXES = {
+    **dict.fromkeys(("task_default_queue", "control_exchange", NAMESPACE_SETTING), ""),
+    **dict.fromkeys(("event_exchange", "event_queue_prefix"), ".events"),
 }
 #: Maximum number of tasks that the warning names for each setting.
 _MAX_NAMES = 3
@@ -82,19 +88,32 @@ def _configuration_loaded(sender: Celery, **_: object) -> None:
         _apply(sender)
 
 
+class _Defaults(dict[str, object]):
+    """Celery's defaults. Some are computed at each read, because the broker can be set later."""
+
+    def __getitem__(self, key: str) -> object:
+        value = super().__getitem__(key)
+        return value() if isinstance(value, partial) else value
+
+
 def _apply(app: Celery) -> dict[str, str]:
     """Load the configuration, and replace its defaults. Return the key of each setting."""
     conf, (url, namespace) = app.conf.finalize(), _arguments[app]
-    defaults = conf.maps[-1]
-    url = url_or_default(url or _find_broker(conf))
-    settings = {**_RECOMMENDED, "broker_url": url, "result_backend": url}
-    if namespace is None:
-        namespace = parse_parameters(url).get("user")
-    if namespace:
-        settings |= dict.fromkeys(
-            ("task_default_queue", "control_exchange", NAMESPACE_SETTING), namespace
-        )
-        settings |= dict.fromkeys(("event_exchange", "event_queue_prefix"), f"{namespace}.events")
+    conf.maps[-1] = conf.defaults[-1] = defaults = _Defaults(conf.maps[-1])
+
+    def find_url() -> str:
+        return url_or_default(url or _find_broker(conf))
+
+    def find_name(setting: str) -> object:
+        name = parse_parameters(find_url()).get("user") if namespace is None else namespace
+        return name + _SUFFIXES[setting] if name else DEFAULTS.get(setting)
+
+    settings = {
+        **_RECOMMENDED,
+        "broker_url": url_or_default(url),
+        "result_backend": partial(find_url),
+        **{setting: partial(find_name, setting) for setting in _SUFFIXES},
+    }
     # If the application uses the names of Celery 3, so do the defaults.
     keys = {name: name if name in defaults else _TO_OLD_KEY.get(name, name) for name in settings}
     defaults.update({keys[name]: value for name, value in settings.items()})

@@ -81,6 +81,22 @@ def test_backend_follows_the_broker_unless_a_url_is_given(monkeypatch):
     assert type(app.backend).__name__ == "CacheBackend"
 
 
+@pytest.mark.parametrize("source", [None, "old object", "django"])
+@pytest.mark.parametrize(("query", "name"), [("?user=shop&password=file", "shop"), ("", "celery")])
+def test_producer_and_worker_follow_a_broker_that_is_set_late(monkeypatch, source, query, name):
+    monkeypatch.setenv("RAFTD_URL", f"{URL}?user=mail&password=file")
+    configure(app := create_app())
+    if source:
+        SOURCES[source](app)
+    conf = app.conf.finalize()
+    key = {"old object": "BROKER_URL", "django": "CELERY_BROKER_URL"}.get(source, "broker_url")
+    conf[key] = url = f"raftd://127.0.0.1:21003{query}"
+    in_producer = conf.result_backend, conf.task_default_queue, app.backend._namespace
+    settings._worker_created(SimpleNamespace(app=app))
+    assert in_producer == (url, name, name)
+    assert (conf.result_backend, conf.task_default_queue) == (url, name)
+
+
 @pytest.mark.parametrize(("given", "used"), [(None, "shop"), ("mail", "mail"), ("", "celery")])
 def test_namespace_defaults_to_the_user_in_the_url(given, used):
     configure(app := create_app(), f"{URL}?user=shop&password=file", namespace=given)
