@@ -7,8 +7,6 @@ runs out of steps, the tube is listed in `Queue.undispatched`, and the next entr
 
 from __future__ import annotations
 
-from functools import partial
-
 from raftd.jobs.auth import permissions
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import URGENT_PRI, WAITING_MS, Job, JobState
@@ -63,17 +61,17 @@ def dispatch(queue: Queue, tube: Tube) -> None:
 def dispatch_to(queue: Queue, wait: Wait) -> None:
     """Assign ready jobs to a wait that has just joined the waiters of its tubes."""
     tubes = [tube for tube in wait.tubes if tube.unblocked or tube.blocked]
-    if wait.takes_turns or (not wait.is_subscription and queue.rules.takes_turns):
+    if queue.rules.takes_turns and (wait.takes_turns or not wait.is_subscription or len(tubes) > 1):
+        order: turns.Order = "listed" if wait.is_subscription else "age"
+        order = "turns" if wait.takes_turns else order
         while tubes and wait in tubes[0].waiters and queue.steps < queue.step_limit:
             queue.steps += len(tubes) * queue.costs.tube
-            job = turns.choose_job(queue, tubes, wait.takes_turns)
+            job = turns.choose_job(queue, tubes, order)
             if job is None:
                 return
             deliver_job(queue, job.tube, wait, job)
         # At the step limit, the next entries continue with one tube after the other.
-        tubes = turns.sort_tubes(queue, tubes, wait.takes_turns)
-    elif len(tubes) > 1:
-        tubes.sort(key=partial(turns.gives_way, queue))
+        tubes = turns.sort_tubes(queue, tubes, order)
     for tube in tubes:
         dispatch(queue, tube)
 
@@ -202,9 +200,9 @@ def reserve(queue: Queue, session: AnySession, job: Job, wait: Wait | None = Non
     queue.steps += queue.costs.reservation
     queue.last_token += 1
     job.token = queue.last_token
-    if tube.groups is None:
-        tube.owes_turn = False
-    else:
+    if tube.yield_until_ms:
+        turns.job_reserved(job)
+    if tube.groups is not None:
         groups.job_reserved(queue, job)
     dequeue(queue, job)
     activity = queue.edit_activity(job)

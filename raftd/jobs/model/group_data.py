@@ -15,8 +15,10 @@ LARGE_GROUP_JOBS = 16
 #: Maximum number of groups that are compared to find the largest.
 MAX_COMPARED_GROUPS = 20_000
 
-#: The key of a ready job in its line. It begins with the priority and ends with the id.
-Place = tuple[int, int] | tuple[int, float, int, int]
+#: The key of a ready job in its line. It ends with the id.
+Place = tuple[int, int] | tuple[float, int, int, int]
+#: A job that its line offers next, as (priority, turn, id).
+Head = tuple[int, int, int]
 
 
 class GroupRules(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -38,13 +40,14 @@ class Group(Struct, gc=False):
     """The jobs of a tube that have the same group name. It exists while it has jobs or is held.
 
     Groups are served in ascending order of `turn`, the last reservation token at the time when the
-    group was created or last served. `held_by` is the id of the dead or buried job that stops the
-    group, or 0.
+    group was created or last served. A retry instead sets `retry_turn` to its token and `retry_pri`
+    to its priority, so that it cannot use up the turns of the group's other jobs. `held_by` is the
+    id of the dead or buried job that stops the group, or 0.
 
     `ready` has the places of the ready jobs. `line` has the jobs that have become due and have not
     stopped, as (position, id). Both are kept under all rules, so that a change of the policy takes
-    constant time for each group. `head` is the group's item in `TubeGroups.heads`, and `blocked`
-    the number of ready jobs that its rules withhold. The last two fields are as in `Tube`.
+    constant time for each group. `head` and `retry_heads` are the group's items in `TubeGroups`,
+    and `blocked` is the number of ready jobs that its rules withhold.
     """
 
     name: str
@@ -56,9 +59,10 @@ class Group(Struct, gc=False):
     jobs: int = 0
     reserved: int = 0
     blocked: int = 0
-    head: tuple[int, int, int] | None = None
-    yield_until_ms: int = 0
-    owes_turn: bool = False
+    head: Head | None = None
+    retry_heads: tuple[Head, ...] = ()
+    retry_turn: int = 0
+    retry_pri: int = 0
 
 
 class Member(Struct, gc=False):
@@ -83,8 +87,9 @@ class TubeGroups:
         self.large: dict[str, Group] = {}
         #: The ready jobs of all groups, as (priority, id).
         self.ready: SortedPages[tuple[int, int]] = SortedPages()
-        #: The first job of each group that is not blocked, as (priority, turn, id).
-        self.heads: SortedPages[tuple[int, int, int]] = SortedPages()
+        #: The first job of each group that is not blocked, and separately its first retries.
+        self.heads: SortedPages[Head] = SortedPages()
+        self.retry_heads: SortedPages[Head] = SortedPages()
         self.blocked = 0
         self.last_position = 0
         #: The groups that may still have earlier rules, and the time of the timer that updates one.

@@ -43,6 +43,8 @@ class JobState(IntEnum):
 BURIALS_PER_MS = 100_000
 #: Added to `Job.due_ms` of a delayed job while it waits for other jobs.
 WAITING_MS = 1 << 60
+#: Marks a job that becomes a retry if another attempt ends unfinished (`workflows/turns.py`).
+UNFINISHED_ONCE = -1
 
 
 class StoredBody(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -63,7 +65,8 @@ class Activity(Struct, gc=False):
     """The fields of a job that are 0 until it is delayed or reserved.
 
     `delay_ms` is the last delay, and `holder` is the session of the last reservation.
-    `retry_since_ms` is the log time at which the last attempt of a retry ended.
+    `retry_since_ms` is the log time at which the last attempt of a retry ended, or
+    `UNFINISHED_ONCE`.
     """
 
     delay_ms: int = 0
@@ -138,7 +141,7 @@ class Job(Struct, gc=False, order=True):
     @property
     def is_retry(self) -> bool:
         """Whether the job shares its time with the other jobs (`workflows/turns.py`)."""
-        return self.activity.retry_since_ms != 0
+        return self.activity.retry_since_ms > 0
 
     @property
     def burial_position(self) -> int:

@@ -80,11 +80,17 @@ class Tube:
     #: The ready jobs that belong to no group, except for the `retries`.
     ungrouped: SortedPages[ReadyJob] = field(default_factory=SortedPages)
     retries: Retries | None = None
-    #: Log time until which the `retries` yield to the other jobs of their priority.
+    #: Log time until which all retries yield, and the most urgent priority that does.
     yield_until_ms: int = 0
+    yield_pri: int = 0
     #: Whether they yield beyond that time, because no job has been reserved since they began to.
     owes_turn: bool = False
-    #: Log time until which the tube gives way to less urgent jobs, because its steps lack room.
+    #: The next retry should have at least this priority number, because more urgent ones failed.
+    next_retry_pri: int = 0
+    #: As in `Group`, for the `retries`.
+    retry_turn: int = 0
+    retry_pri: int = 0
+    #: Log time until which the tube gives way to other tubes, because its steps lack room.
     gives_way_until_ms: int = 0
     #: The token of the last job for a worker whose tubes take turns.
     turn: int = 0

@@ -100,7 +100,7 @@ def end_attempt(
         turns.give_way(queue, job.tube, run_ms)
     is_retry = (is_failure and not is_as_in_beanstalkd) or cause in _POSTPONING_CAUSES
     if is_retry and queue.rules.takes_turns:
-        turns.make_retry(queue, job, run_ms)
+        turns.make_retry(queue, job, run_ms, cause is Cause.NO_ROOM)
 
     if not is_failure:
         if cause is Cause.NO_ROOM:

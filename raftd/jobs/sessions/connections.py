@@ -90,7 +90,7 @@ def reserve(queue: Queue, session: ConnectionSession, reserve: c.Reserve) -> r.R
         watched = permissions.permitted_tubes(queue, session)
         if not watched:
             return r.NotAuthorized()
-    job = turns.choose_job(queue, watched, False)
+    job = turns.choose_job(queue, watched, "age")
     if job is not None:
         return reservations.reserve_and_reply(queue, session, job)
     deadline_soon_ms = _find_deadline_soon(queue, session)

@@ -78,6 +78,7 @@ def _clear_groups(groups: TubeGroups) -> Iterator[None]:
                 yield from group.line.clear_in_steps()
         yield
     yield from groups.heads.clear_in_steps()
+    yield from groups.retry_heads.clear_in_steps()
     yield from groups.ready.clear_in_steps()
 
 

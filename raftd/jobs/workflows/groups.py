@@ -9,11 +9,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import islice
 
 from raftd.jobs.capacity.sizes import text_bytes
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model.group_data import LARGE_GROUP_JOBS, Group, GroupRules, Member, TubeGroups
+from raftd.jobs.model.group_data import (
+    LARGE_GROUP_JOBS,
+    Group,
+    GroupRules,
+    Head,
+    Member,
+    TubeGroups,
+)
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import Queue
@@ -21,6 +29,8 @@ from raftd.jobs.workflows import turns
 
 #: The position of a job that returns to the group that it held, or is put back.
 _FRONT = -1
+#: Number of priorities whose retries a group offers, which bounds the work of `_refresh`.
+_MAX_RETRY_HEADS = 8
 _READY = JobState.READY  # avoids a slow enum lookup
 
 
@@ -32,17 +42,24 @@ def _groups(tube: Tube) -> TubeGroups:
 def _refresh(queue: Queue, tube: Tube, group: Group) -> None:
     """Recompute which job of the group is next, and how many are blocked."""
     rules, ready = group.rules, group.ready.count
-    head, available = None, 0
+    head: Head | None = None
+    retry_heads: tuple[Head, ...] = ()
+    available = 0
     if not rules.is_ordered:
         available = min(ready, rules.concurrency - group.reserved) if rules.concurrency else ready
         if available > 0 and (first := group.ready.min()):
-            head = (first[0], group.turn, first[-1])
+            head = (first[0], group.turn, first[1]) if len(first) == 2 else None
+            if queue.ready_retries:
+                retries = turns.find_retry_heads(queue, group, group.ready)
+                retry_heads = tuple(islice(retries, _MAX_RETRY_HEADS))
     elif ready and not group.reserved and not group.held_by and (oldest := group.line.min()):
         job = queue.jobs[oldest[1]]
-        if job.state is _READY:
+        if job.state is _READY and job.activity.retry_since_ms > 0:
+            retry_heads, available = ((job.pri, group.retry_turn, job.id),), 1
+        elif job.state is _READY:
             head, available = (job.pri, group.turn, job.id), 1
-    change = (ready - available if head else ready) - group.blocked
-    if head == group.head and not change:
+    change = (ready - available if head or retry_heads else ready) - group.blocked
+    if head == group.head and not change and retry_heads == group.retry_heads:
         return
     groups, counts = tube.groups, queue.counts
     assert groups is not None  # as in `_groups`, without the call
@@ -53,6 +70,13 @@ def _refresh(queue: Queue, tube: Tube, group: Group) -> None:
             groups.heads.add(head)
             queue.workflows.unblocked.add(tube.name)
         group.head = head
+    if retry_heads != group.retry_heads:
+        for old in group.retry_heads:
+            groups.retry_heads.remove(old)
+        for new in retry_heads:
+            groups.retry_heads.add(new)
+            queue.workflows.unblocked.add(tube.name)
+        group.retry_heads = retry_heads
     if change:
         group.blocked += change
         groups.blocked += change
@@ -66,11 +90,11 @@ def is_blocked(queue: Queue, job: Job) -> bool:
     if member is None or job.state is not _READY:
         return False
     group = member.group
-    if group.head is None:
+    available = group.ready.count - group.blocked
+    if not available:
         return True
     if group.rules.is_ordered:
-        return group.head[2] != job.id
-    available = group.ready.count - group.blocked
+        return group.line.min() != (member.position, job.id)
     return group.blocked > 0 and turns.to_place(job) >= group.ready.at(available)
 
 
@@ -241,10 +265,13 @@ def job_reserved(queue: Queue, job: Job) -> None:
     Call this before the job is dequeued, which refreshes the group of a ready job.
     """
     member = queue.workflows.members.get(job.id)
+    if job.is_retry:
+        line = member.group if member is not None else job.tube
+        line.retry_turn, line.retry_pri = job.token, job.pri
+    else:
+        (member.group if member is not None else _groups(job.tube)).turn = job.token
     if member is None:
-        _groups(job.tube).turn, job.tube.owes_turn = job.token, False
         return
-    member.group.turn, member.group.owes_turn = job.token, False
     member.group.reserved += 1
     if job.state is not _READY:
         if not member.position:

@@ -1,26 +1,32 @@
-"""The order of the ready jobs that have the same priority (docs/reference/rules.md: Order).
+"""The order of the ready jobs (docs/reference/rules.md: Order).
 
-A *line* is a group, or the jobs of a tube that have no group. The lines of a tube take turns.
-Within a line, jobs go by id, except for *retries*: jobs whose last attempt has failed or was
-snoozed. Retries go by the end of that attempt. The first retry keeps the place of its id, so that
-it does not wait for a backlog. But when a retry ends unfinished again, the retries of its line
-yield to the other jobs for as long as it took, and for at least one reservation, because a worker
-can be slow to ask again. Neither kind can thus starve the other (I64).
+A *line* is a group, or the jobs of a tube that have no group. Within a priority, the lines of a
+tube take turns, and the jobs of a line go by id. A job keeps this place after one unfinished
+attempt. Only from the second on is it a *retry* in the sense of this module.
 
-A tube in which a step was postponed *gives way* for a while, whatever the priorities and the order
-of a worker's tubes. Otherwise, the jobs that would make room might never run (I53).
+Retries go first within their priority, by the end of their last attempt. But when a retry ends
+unfinished again, the tube's retries *yield* to all other jobs, of any priority, group and tube, for
+as long as the attempt took. They also owe one turn, because a worker can be slow to ask again.
+Neither kind can thus starve the other (I64).
+
+A tube in which a step was postponed *gives way* to a worker's other tubes with all its jobs.
+Otherwise, the jobs that would make room might never run (I53).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from math import inf
+from typing import Literal
 
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.model.group_data import Group, Place, TubeGroups
-from raftd.jobs.model.job import Job
+from raftd.jobs.model.group_data import Group, Head, Place, TubeGroups
+from raftd.jobs.model.job import UNFINISHED_ONCE, Job
 from raftd.jobs.model.tube import Retries, Tube
 from raftd.jobs.state import Queue
+
+#: The order of a worker's tubes: by priority and then by age or in turn, or as they are listed.
+Order = Literal["age", "turns", "listed"]
 
 #: The limit keeps one hung job from delaying all retries for long.
 _MAX_YIELD_MS = 300_000
@@ -34,48 +40,67 @@ _MIN_GIVE_WAY_MS = 1_000
 def find_next(queue: Queue, tube: Tube, now_ms: int) -> Job | None:
     """Return the ready job of `tube` whose turn it is at the log time `now_ms`, or None."""
     job: Job | None = tube.ungrouped.min()  # type: ignore[assignment]  # see `ReadyJob`
-    if tube.retries is not None:
-        retry = _find_job(queue, tube.retries.line.min())
-        if not (job and retry and retry.pri < job.pri and now_ms < tube.gives_way_until_ms):
-            job = _choose(job, retry, _yields(tube, now_ms))
-    if tube.groups is None or (group := select_group(queue, tube.groups, job)) is None:
+    if tube.groups is None and tube.retries is None:
         return job
-    assert group.head is not None, "a group that is not blocked has a next job (I48)"
-    job = queue.jobs[group.head[2]]
-    if group.rules.is_ordered or not queue.ready_retries:
-        return job
-    retry = _find_job(queue, next(group.ready.from_item((job.pri, inf)), None))
-    return _choose(job, retry, _yields(group, now_ms))
+    head = (job.pri, 0, job.id) if job else None
+    if tube.groups is not None:
+        head = select_head(tube.groups, job)
+    if queue.ready_retries and (retry := _find_retry(queue, tube, 0)):
+        # An urgent retry that keeps failing must not starve the less urgent retries either.
+        if tube.yield_pri <= retry[0] < tube.next_retry_pri:
+            later = _find_retry(queue, tube, tube.next_retry_pri)
+            retry = later if later and (head is None or later[0] <= head[0]) else retry
+        if head is None or (retry[:2] <= head[:2] and not _yields(tube, retry[0], now_ms)):
+            head = retry
+    return queue.jobs[head[2]] if head else None
 
 
-def select_group(queue: Queue, groups: TubeGroups, ungrouped: Job | None) -> Group | None:
-    """Return the group whose turn it is, or None for `ungrouped`, the next job without a group."""
+def select_head(groups: TubeGroups, ungrouped: Job | None) -> Head | None:
+    """Return the next job that is not a retry. `ungrouped` is the first that has no group."""
     head = groups.heads.min()
-    if head is None or (ungrouped and (ungrouped.pri, groups.turn, ungrouped.id) < head):
-        return None
-    return queue.workflows.members[head[2]].group
+    if ungrouped is None:
+        return head
+    own = (ungrouped.pri, groups.turn, ungrouped.id)
+    return head if head and head < own else own
 
 
-def _find_job(queue: Queue, place: Place | None) -> Job | None:
-    return queue.jobs[int(place[-1])] if place is not None else None
+def _find_retry(queue: Queue, tube: Tube, min_pri: int) -> Head | None:
+    """Return the next retry whose priority number is at least `min_pri`."""
+    own = (
+        next(find_retry_heads(queue, tube, tube.retries.line, min_pri), None)
+        if tube.retries
+        else None
+    )
+    if tube.groups is None:
+        return own and (own[0], 0, own[2])
+    head = next(tube.groups.retry_heads.from_item((min_pri,)), None)
+    return min(filter(None, (own, head)), default=None)
 
 
-def _yields(line: Group | Tube, now_ms: int) -> bool:
-    return line.owes_turn or now_ms < line.yield_until_ms
+def find_retry_heads(
+    queue: Queue, line: Group | Tube, ready: SortedPages[Place], min_pri: int = 0
+) -> Iterator[Head]:
+    """Yield the first retry of each priority from `min_pri` on.
 
-
-def _choose(job: Job | None, retry: Job | None, is_yielding: bool) -> Job | None:
-    if job is None or retry is None:
-        return job or retry
-    return job if is_yielding and job.pri == retry.pri else min(job, retry)
-
-
-def choose_job(queue: Queue, tubes: Iterable[Tube], takes_turns: bool) -> Job | None:
-    """Return the most urgent job in `tubes` that can be reserved, or None.
-
-    Within a priority, this is the oldest job, or with `takes_turns`, the job of the tube that has
-    waited longest. Retries that yield come last, and have then let another job go first.
+    A retry does not use up the turn of its line's retries with other priorities.
     """
+    while place := next(ready.from_item((inf, min_pri)), None):
+        job = queue.jobs[place[-1]]
+        yield job.pri, line.retry_turn if job.pri == line.retry_pri else job.token, job.id
+        min_pri = job.pri + 1
+
+
+def _yields(tube: Tube, pri: int, now_ms: int) -> bool:
+    """Return whether the tube's retries of the priority `pri` yield."""
+    return pri >= tube.yield_pri and (tube.owes_turn or now_ms < tube.yield_until_ms)
+
+
+def _is_yielding(queue: Queue, job: Job) -> bool:
+    return job.is_retry and _yields(job.tube, job.pri, queue.now_ms)
+
+
+def choose_job(queue: Queue, tubes: Iterable[Tube], order: Order) -> Job | None:
+    """Return the job in `tubes` that a worker must reserve next, or None."""
     jobs = []
     for tube in tubes:
         job = find_next(queue, tube, queue.now_ms)
@@ -83,28 +108,33 @@ def choose_job(queue: Queue, tubes: Iterable[Tube], takes_turns: bool) -> Job | 
             jobs.append(job)
     if len(jobs) < 2:
         return jobs[0] if jobs else None
-    best = min(jobs, key=lambda job: _rank(queue, job, takes_turns))
-    for job in jobs:
-        if job.is_retry:
-            _find_line(queue, job).owes_turn = False
+    best = min(jobs, key=lambda job: _rank(queue, job, order))
+    # If a retry could take the turn that is owed, two failing tubes would starve a third.
+    if not best.is_retry or _is_yielding(queue, best):
+        for job in jobs:
+            if _is_yielding(queue, job):
+                job.tube.owes_turn = False
+            elif order != "turns" or job.pri != best.pri:
+                # The job may have to wait for long, and must not hold back an urgent retry.
+                job.tube.owes_turn = False
+                if job.is_retry:
+                    job.tube.next_retry_pri = 0
     return best
 
 
-def sort_tubes(queue: Queue, tubes: Iterable[Tube], takes_turns: bool) -> list[Tube]:
+def sort_tubes(queue: Queue, tubes: Iterable[Tube], order: Order) -> list[Tube]:
     """Return the tubes that have a next job, in the order of `choose_job`."""
     jobs = filter(None, (find_next(queue, tube, queue.now_ms) for tube in tubes))
-    return [job.tube for job in sorted(jobs, key=lambda job: _rank(queue, job, takes_turns))]
+    return [job.tube for job in sorted(jobs, key=lambda job: _rank(queue, job, order))]
 
 
-def _rank(queue: Queue, job: Job, takes_turns: bool) -> tuple[int, ...]:
-    is_yielding = job.is_retry and _yields(_find_line(queue, job), queue.now_ms)
-    turn = job.tube.turn if takes_turns else 0
-    return gives_way(queue, job.tube), job.pri, is_yielding, turn, job.id
-
-
-def gives_way(queue: Queue, tube: Tube) -> bool:
-    """Return whether a worker serves its other tubes first."""
-    return queue.now_ms < tube.gives_way_until_ms
+def _rank(queue: Queue, job: Job, order: Order) -> tuple[int, ...]:
+    tube = job.tube
+    gives_way = queue.now_ms < tube.gives_way_until_ms
+    until_ms = tube.yield_until_ms if _is_yielding(queue, job) else 0
+    if order == "listed":
+        return gives_way, until_ms
+    return gives_way, until_ms, job.pri, tube.turn if order == "turns" else 0, job.id
 
 
 def give_way(queue: Queue, tube: Tube, run_ms: int) -> None:
@@ -116,37 +146,44 @@ def give_way(queue: Queue, tube: Tube, run_ms: int) -> None:
 # -- retries ------------------------------------------------------------------------------------
 
 
-def _find_line(queue: Queue, job: Job) -> Group | Tube:
-    member = queue.workflows.members.get(job.id) if job.tube.groups is not None else None
-    return member.group if member is not None else job.tube
-
-
-def make_retry(queue: Queue, job: Job, run_ms: int) -> None:
-    """Make a retry of a dequeued job, whose attempt has ended after `run_ms`."""
+def make_retry(queue: Queue, job: Job, run_ms: int, is_postponed: bool) -> None:
+    """Record that the attempt of a dequeued job has ended unfinished after `run_ms`."""
+    tube, activity = job.tube, queue.edit_activity(job)
     if job.is_retry:
-        line = _find_line(queue, job)
+        if not _yields(tube, job.pri, queue.now_ms):
+            tube.yield_pri = job.pri
         # The other jobs of the tube cannot use the time in which it gives way.
-        until_ms = max(queue.now_ms, job.tube.gives_way_until_ms) + min(run_ms, _MAX_YIELD_MS)
-        line.yield_until_ms, line.owes_turn = max(line.yield_until_ms, until_ms), True
-    queue.edit_activity(job).retry_since_ms = max(1, queue.now_ms)
+        until_ms = max(queue.now_ms, tube.gives_way_until_ms) + min(run_ms, _MAX_YIELD_MS)
+        tube.yield_until_ms, tube.owes_turn = max(tube.yield_until_ms, until_ms), True
+        tube.next_retry_pri = max(tube.next_retry_pri, job.pri + 1)
+    is_retry = activity.retry_since_ms or is_postponed
+    activity.retry_since_ms = max(1, queue.now_ms) if is_retry else UNFINISHED_ONCE
+
+
+def job_reserved(job: Job) -> None:
+    """Count the turn that `job` takes in a tube whose retries have yielded."""
+    tube = job.tube
+    tube.owes_turn = False
+    if job.is_retry and job.pri >= tube.yield_pri:
+        tube.next_retry_pri = 0
 
 
 def end_retries(job: Job) -> None:
     """Let a dequeued job start afresh, because it is buried or enters another tube."""
-    if job.is_retry:
+    if job.activity.retry_since_ms:
         job.activity.retry_since_ms = 0
 
 
 def to_place(job: Job) -> Place:
-    """Return the key of a ready job in its line. Within a priority, the retries sort last."""
+    """Return the key of a ready job in its line. The retries sort last."""
     since_ms = job.activity.retry_since_ms
-    return (job.pri, inf, since_ms, job.id) if since_ms else (job.pri, job.id)
+    return (inf, job.pri, since_ms, job.id) if since_ms > 0 else (job.pri, job.id)
 
 
 def add_ungrouped(queue: Queue, job: Job) -> None:
     """Add a job without a group to the ready jobs of its tube."""
     tube = job.tube
-    if not job.activity.retry_since_ms:
+    if not job.is_retry:
         tube.ungrouped.add(job)
         return
     tube.retries = tube.retries or Retries(SortedPages(), SortedPages())

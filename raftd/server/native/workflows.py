@@ -37,7 +37,7 @@ def _find_blocker(machine: StateMachine, group: Group) -> tuple[w.BlockReason, i
     if group.held_by:
         return "held", group.held_by
     oldest = group.line.min()
-    if oldest is None or group.head is not None or not group.blocked:
+    if oldest is None or group.head or group.retry_heads or not group.blocked:
         return "", 0
     if not group.reserved:
         return "retry", oldest[1]

@@ -258,7 +258,7 @@ def find_oldest_ready(machine: StateMachine, tube: Tube) -> Job | None:
     """
     indexes: list[Any] = [tube.ready]
     if tube.groups is not None and tube.blocked:
-        indexes += [tube.ready_without_group, tube.groups.heads]
+        indexes += [tube.ready_without_group, tube.groups.heads, tube.groups.retry_heads]
     oldest: Job | None = None
     for index in indexes:
         first = index.min()

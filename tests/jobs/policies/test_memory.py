@@ -119,13 +119,14 @@ def store_values(queue):
 
 def snooze(queue, **options):
     put(queue, **options)
-    for _ in range(COUNT // 100):
-        queue.request(o.Release(queue.take(count=100), 1))
-    queue.later(1)
+    for _ in range(2):
+        for _ in range(COUNT // 100):
+            queue.request(o.Release(queue.take(count=100), 1))
+        queue.later(1)
 
 
 def take_turns(queue, rounds, **options):
-    """Give many tubes a turn and a retry that yields. After 3 rounds, the retries are gone."""
+    """Give many tubes a turn and a retry that yields. After 4 rounds, the retries are gone."""
     perform_all(queue, lambda name: o.Put(name, [JOB], **options))
     perform_all(queue, o.Declare)
     for id in IDS:
@@ -133,7 +134,7 @@ def take_turns(queue, rounds, **options):
             queue.request(o.Reserve([f"name-{id}"], takes_turns=True))
             queue.machine.tubes[f"name-{id}"].gives_way_until_ms = queue.now
             queue.request(
-                o.Release([(id, 0)], is_snooze=True) if round < 2 else o.Delete([(id, 0)])
+                o.Release([(id, 0)], is_snooze=True) if round < 3 else o.Delete([(id, 0)])
             )
 
 
@@ -159,9 +160,9 @@ FILLS = {
     "steps without room": lambda queue: queue.machine.tracking.without_room.update(
         id for id, _ in reserve(queue)
     ),
-    "tubes with a retry": lambda queue: take_turns(queue, 2),
-    "groups with a retry": lambda queue: take_turns(queue, 2, group="name"),
-    "tubes with a turn": lambda queue: take_turns(queue, 3),
+    "tubes with a retry": lambda queue: take_turns(queue, 3),
+    "groups with a retry": lambda queue: take_turns(queue, 3, group="name"),
+    "tubes with a turn": lambda queue: take_turns(queue, 4),
     "progress": lambda queue: queue.request(o.ReportProgress(reserve(queue), 0.5, "p" * 200)),
     "cancelled jobs": lambda queue: queue.request(o.CancelJobs([id for id, _ in reserve(queue)])),
     "buried jobs": lambda queue: queue.request(o.Bury(reserve(queue), 0)),

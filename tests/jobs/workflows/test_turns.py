@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.jobs.model.job import JobState
 from raftd.jobs.queries import peek_ready
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -82,7 +83,7 @@ def test_other_subscriptions_keep_the_listed_order(level, takes_turns):
 def test_retries_yield_for_as_long_as_their_attempt_took(group, ending):
     queue = Flows()
     queue.add(count=9, group=group)
-    assert [run(queue, **ending), run(queue, **ending)] == [1, 1]
+    assert [run(queue, **ending) for _ in range(3)] == [1, 1, 1]
     queue.do(c.Use(1, "mail"))
     assert peek_ready(queue.machine, queue.now, 1, 1).id == 2
     for id in 2, 3, 4:
@@ -97,7 +98,7 @@ def test_retries_yield_to_one_job_if_the_worker_is_slow_to_ask(tube, group):
     queue = Flows()
     queue.add(group=group)
     queue.add(tube=tube, count=2, group=group)
-    run(queue), run(queue)
+    run(queue), run(queue), run(queue)
     queue.later(2 * ATTEMPT_MS)
     queue.restarted()
     assert [job.id for job in queue.request(o.Reserve(["mail", "other"], 3)).jobs] == [2, 1, 3]
@@ -107,26 +108,109 @@ def test_retries_yield_to_one_job_if_the_worker_is_slow_to_ask(tube, group):
 def test_retries_go_by_the_end_of_their_last_attempt(group):
     queue = Flows()
     queue.add(count=3, group=group)
-    assert queue.ids() == [1, 2, 3]
-    for id in 3, 1, 2:
-        queue.later(1)
-        queue.change(o.Fail, id)
+    for _ in range(2):
+        assert queue.ids() == [1, 2, 3]
+        for id in 3, 1, 2:
+            queue.later(1)
+            queue.change(o.Fail, id, unless_backoff=True)
     assert [run(queue) for _ in range(6)] == [3, 1, 2] * 2
 
 
-@IN_LINES
-def test_retries_do_not_yield_to_a_less_urgent_job(group):
+def work(queue, count, failing, order="age", tubes="abc"):
+    """Run jobs with one thread that is slow to ask. Return their ids. The `failing` jobs snooze."""
+    ids = []
+    for _ in range(count):
+        if order == "age":
+            reserve(queue, tubes, 1)
+        else:
+            subscribe(queue, tubes, 1, order == "turns")
+            queue.request(o.StopReserving(queue.machine.clients.sessions[1].last_id))
+        (id,) = (job.id for job in queue.machine.jobs.values() if job.state is JobState.RESERVED)
+        queue.later(10)
+        queue.change(o.Release, id, is_snooze=True) if id in failing else queue.finish(id)
+        queue.later(11)
+        ids.append(id)
+    return ids
+
+
+@pytest.mark.parametrize("order", ["age", "turns", "listed"])
+@pytest.mark.parametrize("pri", [1, 2])
+@pytest.mark.parametrize(
+    ("failing_group", "tube", "group"),
+    [("", "a", ""), ("g", "a", "g"), ("g", "a", "h"), ("", "a", "g"), ("g", "b", "")],
+)
+def test_retries_yield_to_any_other_job(order, pri, failing_group, tube, group):
     queue = Flows()
-    queue.send(new_job(pri=1), group=group)
-    queue.send(new_job(pri=2), group=group)
-    assert [run(queue) for _ in range(3)] == [1, 1, 1]
+    queue.send(new_job(pri=1), "a", group=failing_group)
+    work(queue, 3, {1})
+    queue.request(o.Put(tube, [new_job(pri=pri)] * 3, group=group))
+    assert work(queue, 6, {1}, order) == [2, 1, 3, 1, 4, 1]
+
+
+@pytest.mark.parametrize("order", ["age", "turns", "listed"])
+@pytest.mark.parametrize("group", ["", "g"])
+@pytest.mark.parametrize("tubes", ["aaaa", "aaab", "abab", "abcc", "abbc"])
+def test_urgent_retries_starve_neither_a_backlog_nor_a_less_urgent_retry(order, group, tubes):
+    queue = Flows()
+    queue.send(new_job(pri=3), tubes[2], group=group)
+    work(queue, 3, {1})
+    for pri, tube in zip((1, 2), tubes, strict=False):
+        queue.send(new_job(pri=pri), tube, group=group)
+    queue.request(o.Put(tubes[3], [new_job(pri=3)] * 30, group=group))
+    last = set(work(queue, 20, {1, 2, 3}, order)[-10:])
+    assert last > {1, 2, 3}
+
+
+@pytest.mark.parametrize("failures", [1, 2])
+@IN_LINES
+def test_urgent_job_does_not_wait_because_a_less_urgent_job_keeps_failing(group, failures):
+    queue = Flows()
+    queue.add(count=9, group=group)
+    run(queue), run(queue), run(queue)
+    queue.send(new_job(pri=0), group=group)
+    assert [run(queue, duration_ms=1) for _ in range(failures)] == [10] * failures
+    assert queue.ids(count=2) == [10, 2]
+
+
+def test_yielding_retry_holds_back_no_other_group_of_its_tube():
+    queue = Flows(mail=Policy(is_ordered=True))
+    queue.add(group="bad")
+    run(queue), run(queue), run(queue)
+    queue.add(group="one"), queue.add(group="two"), fill(queue, other=3)
+    assert run(queue, duration_ms=1) == 2
+    assert reserve(queue, ["mail", "other"], 4, takes_turns=True) == "mailother" * 2
+    assert queue.where(1) == ("mail", "ready")
+
+
+def test_retry_does_not_use_up_the_turns_of_its_group():
+    queue = Flows()
+    queue.add(tube="a", count=3, group="g"), queue.add(tube="a", count=9, group="h")
+    assert {2, 3} < set(work(queue, 14, {1}))
+
+
+def test_urgent_retry_does_not_use_up_the_turns_of_other_retries_of_its_group():
+    queue = Flows()
+    for pri, group in (1, "g"), (2, "g"), (2, "h"), (2, ""):
+        queue.send(new_job(pri=pri), "a", group=group)
+    assert set(work(queue, 30, {1, 2, 3, 4})[-12:]) == {1, 2, 3, 4}
+
+
+@pytest.mark.parametrize("failures", [1, 2])
+def test_retry_of_a_new_job_holds_no_other_retry_behind_a_backlog(failures):
+    queue = Flows()
+    queue.add(count=9)
+    for id in [9] * failures + [1] * failures:
+        queue.later(1)
+        queue.do(c.ReserveJob(1, id))
+        queue.request(o.Fail([(id, queue.machine.jobs[id].token)], unless_backoff=True))
+    assert queue.ids(count=2) == ([1, 2] if failures == 1 else [9, 1])
 
 
 def test_retries_yield_to_other_tubes_and_for_at_most_five_minutes():
     queue = Flows()
     queue.send(o.NewJob(7, 0, 3_600_000, b"slow"))
     fill(queue, other=3)
-    assert [run(queue, duration_ms=600_000) for _ in range(2)] == [1, 1]
+    assert [run(queue, duration_ms=600_000) for _ in range(3)] == [1, 1, 1]
     queue.later(299_000)
     assert reserve(queue, ["mail", "other"], 1) == "other"
     queue.later(1_000)
@@ -154,7 +238,7 @@ def test_retries_keep_their_places_at_level_10():
 def test_beanstalkd_client_keeps_its_order_without_a_policy(policy, next_id):
     queue = Flows(mail=policy)
     queue.add(count=2)
-    for _ in range(2):
+    for _ in range(3):
         queue.do(c.ReserveJob(1, 1), c.Release(1, 1, 7, 1))
         queue.later(1)
     assert queue.ids(count=1) == [next_id]
@@ -234,9 +318,8 @@ def test_postponed_steps_give_way_to_their_less_urgent_successors():
     queue = Flows()
     queue.add(count=2)
     queue.send(new_job(pri=9_000))
-    for _ in range(2):
-        run(queue, lacks_room=True)
-    assert queue.ids(count=2) == [3, 1]
+    assert [run(queue, lacks_room=True) for _ in range(3)] == [1, 2, 1]
+    assert queue.ids(count=2) == [3, 2]
 
 
 def test_steps_that_never_find_room_leave_time_to_their_own_tube():

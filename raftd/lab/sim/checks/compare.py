@@ -99,7 +99,10 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "put, deleted": [tube.total_jobs, tube.cmd_delete],
             "using, watching": [tube.using, tube.watching],
             "groups": _describe_groups(tube),
-            "turn, yields": [tube.turn, (tube.yield_until_ms, tube.owes_turn)],
+            "turn, yields": [
+                *(tube.turn, tube.yield_until_ms, tube.yield_pri, tube.owes_turn),
+                *(tube.next_retry_pri, (tube.retry_turn, tube.retry_pri)),
+            ],
             "gives way": tube.gives_way_until_ms,
             "next": (job := find_next(machine, tube, machine.now_ms)) and job.id,
         }
@@ -280,7 +283,7 @@ def _describe_groups(tube: Tube) -> list[Any] | None:
         [
             name,
             group.turn,
-            (group.yield_until_ms, group.owes_turn),
+            (group.retry_turn, group.retry_pri),
             list(msgspec.structs.astuple(group.rules)),
             group.held_by,
             [id for _, id in group.line],
@@ -297,7 +300,7 @@ def _describe_model_groups(model: Model, tube: str) -> list[Any] | None:
         [
             name,
             group["turn"],
-            group.get("yields", (0, False)),
+            group.get("retries", (0, 0)),
             group["rules"],
             _to_id(groups.find_holder(model, tube, name)),
             list(map(_to_id, groups.find_line(model, tube, name))),
@@ -479,7 +482,7 @@ def _describe_tube(model: Model, name: str) -> Description:
         if name in model.policies
         else None,
         "groups": _describe_model_groups(model, name),
-        "turn, yields": [model.turns.get(name, 0), model.yields.get(name, (0, False))],
+        "turn, yields": [model.turns.get(name, 0), *groups.find_yields(model, name).values()],
         "gives way": model.gives_way.get(name, 0),
         "next": (job := groups.find_next(model, [name])) and job["id"],
         "put, deleted": [model.puts.get(name, 0), model.deletes.get(name, 0)],

@@ -253,7 +253,7 @@ def _measure(model: Model) -> int:
     stored -= 900 * value_tubes * (not is_old)
     stored += 900 * tubes + 350 * len(model.policies) + 1_000 * min(tubes, len(groups))
     other += 50 * min(tubes, len(groups))
-    retries = sum(bool(job["retry since"]) for job in model.in_state("ready"))
+    retries = sum(job["retry since"] > 0 for job in model.in_state("ready"))
     other += 120 * (tubes - value_tubes + len(groups)) * (model.level >= _TURNS_LEVEL)
     other += 160 * retries + 600 * min(tubes, retries)
     stored += sum(950 + text_bytes(name) for name in groups)

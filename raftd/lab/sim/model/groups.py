@@ -12,6 +12,7 @@ from typing import Any
 from raftd.lab.sim.model import tracking
 
 TURNS_LEVEL = 11
+_MAX_RETRY_HEADS = 8
 #: The fields of a job that name a tube in which its group exists.
 _TUBES = ("tube", "holds")
 
@@ -63,89 +64,99 @@ def count_blocked(model: Model, tube: str) -> int:
     return len(model.in_state("ready", tube)) - len(find_available(model, tube))
 
 
-def _priority_order(job: Job) -> tuple[int, int]:
-    return job["pri"], job["id"]
+def is_retry(job: Job) -> bool:
+    return bool(job["retry since"] > 0)
 
 
-def _line_order(job: Job) -> tuple[int, int, int]:
-    return job["pri"], job["retry since"], job["id"]
+def _line_order(job: Job) -> tuple[int, ...]:
+    return is_retry(job), job["pri"], max(0, job["retry since"]), job["id"]
 
 
-def find_next(model: Model, tubes: Any, takes_turns: bool = False, now_ms: int = 0) -> Job | None:
-    """Return the most urgent of the jobs whose turn it is in each tube."""
+def find_next(model: Model, tubes: Any, order: str = "age", now_ms: int = 0) -> Job | None:
+    """Return the first of the jobs whose turn it is in each tube."""
     now_ms = now_ms or model.now_ms
 
-    def rank(job: Job) -> tuple[int, ...]:
-        is_yielding = bool(job["retry since"]) and _is_yielding(model, job, now_ms)
-        turn = takes_turns * model.turns.get(job["tube"], 0)
-        return gives_way(model, job["tube"], now_ms), job["pri"], is_yielding, turn, job["id"]
+    def rank(job: Job) -> tuple[Any, ...]:
+        tube = job["tube"]
+        until_ms = _is_yielding(model, job, now_ms) and find_yields(model, tube)["until"]
+        turn = model.turns.get(tube, 0) if order == "turns" else 0
+        place = tubes.index(tube) if order == "listed" else (job["pri"], turn, job["id"])
+        return now_ms < model.gives_way.get(tube, 0), until_ms, place
 
     firsts = (_find_next_in_tube(model, tube, now_ms) for tube in set(tubes))
     return min(filter(None, firsts), key=rank, default=None)
 
 
-def choose(model: Model, tubes: Any, takes_turns: bool = False) -> Job | None:
+def choose(model: Model, tubes: Any, order: str = "age") -> Job | None:
     """Return the next job for a worker. The retries that compete with it have yielded."""
     tubes = [tube for tube in tubes if not model.is_limited(tube)]
     firsts = [job for tube in set(tubes) if (job := find_next(model, [tube]))]
-    chosen = find_next(model, tubes, takes_turns)
-    for job in firsts if len(firsts) > 1 else ():
-        if job["retry since"]:
-            _pay_turn(model, job)
+    chosen = find_next(model, tubes, order)
+    yielding = [job for job in firsts if _is_yielding(model, job, model.now_ms)]
+    if chosen is None or len(firsts) == 1 or (is_retry(chosen) and chosen not in yielding):
+        return chosen
+    for job in firsts:
+        if job in yielding or (order, job["pri"]) != ("turns", chosen["pri"]):
+            _update_yields(model, job, owes=False)
+            if is_retry(job) and job not in yielding:
+                _update_yields(model, job, next=0)
     return chosen
 
 
 def _find_next_in_tube(model: Model, tube: str, now_ms: int) -> Job | None:
     available, ready = find_available(model, tube), model.in_state("ready", tube)
-    turns = []
+    state, others, retries = find_yields(model, tube), [], []
     for name in {job["group"] for job in available}:
         line = [job for job in available if job["group"] == name]
         group = _find_turns(model, line[0])
         if not name or not group["rules"][1]:
             line = [job for job in ready if job["group"] == name]
         line.sort(key=_line_order)
-        if not name and gives_way(model, tube, now_ms):
-            others = [job for job in line if not job["retry since"]]
-            line = others if others and line[0]["pri"] < others[0]["pri"] else line
-        job = line[0]
-        retry = next((other for other in line if other["retry since"]), job)
-        if _priority_order(retry) < _priority_order(job) and not _is_yielding(model, job, now_ms):
-            job = retry
-        turns.append(((job["pri"], group["turn"], (line[0] if name else job)["id"]), job))
-    return min(turns, key=lambda turn: turn[0])[1] if turns else None
+        others += [(job["pri"], group["turn"], job["id"]) for job in line[:1] if not is_retry(job)]
+        last_turn, last_pri = group.get("retries", (0, 0)) if name else state["retries"]
+        heads = {job["pri"]: job for job in reversed(line) if is_retry(job)}
+        for pri in sorted(heads)[: _MAX_RETRY_HEADS if name else None]:
+            is_shared = pri == last_pri or (name and group["rules"][1])
+            turn = last_turn if is_shared else heads[pri]["token"]
+            retries.append((pri, turn if tube in model.groups else 0, heads[pri]["id"]))
+    first, retry = min(others, default=None), min(retries, default=None)
+    if retry and retry[0] >= state["pri"]:
+        last_pri = first[0] if first else max(retries)[0]
+        retry = min((one for one in retries if state["next"] <= one[0] <= last_pri), default=retry)
+    if retry and first:
+        is_yielding = _is_yielding(model, model.jobs[retry[2]], now_ms)
+        retry = None if is_yielding or first[:2] < retry[:2] else retry
+    return model.jobs[head[2]] if (head := retry or first) else None
 
 
-def gives_way(model: Model, tube: str, now_ms: int) -> bool:
-    return bool(now_ms < model.gives_way.get(tube, 0))
+def find_yields(model: Model, tube: str) -> Any:
+    """Return how the retries of a tube yield, and the turn of those without a group."""
+    initial = {"until": 0, "pri": 0, "owes": False, "next": 0, "retries": (0, 0)}
+    return model.yields.get(tube, initial)
 
 
-def _find_yields(model: Model, job: Job) -> tuple[Any, str]:
-    """Return the dict and the key of (time, whether a turn is owed) for the line of `job`."""
-    return (_find_turns(model, job), "yields") if job["group"] else (model.yields, job["tube"])
+def _update_yields(model: Model, job: Job, **fields: Any) -> None:
+    model.yields[job["tube"]] = find_yields(model, job["tube"]) | fields
 
 
 def _is_yielding(model: Model, job: Job, now_ms: int) -> bool:
-    table, key = _find_yields(model, job)
-    until_ms, owes_turn = table.get(key, (0, False))
-    return bool(owes_turn or now_ms < until_ms)
+    state = find_yields(model, job["tube"])
+    is_affected = is_retry(job) and job["pri"] >= state["pri"]
+    return bool(is_affected and (state["owes"] or now_ms < state["until"]))
 
 
-def _pay_turn(model: Model, job: Job) -> None:
-    table, key = _find_yields(model, job)
-    if key in table:
-        table[key] = table[key][0], False
-
-
-def make_retry(model: Model, job: Job) -> None:
-    """Make a retry of a job that is still reserved."""
+def make_retry(model: Model, job: Job, is_postponed: bool = False) -> None:
+    """End the attempt of a job that is still reserved. The first such end is marked with -1."""
     if model.level < TURNS_LEVEL:
         return
-    if job["retry since"]:
-        table, key = _find_yields(model, job)
+    if is_retry(job):
+        state = find_yields(model, job["tube"])
         from_ms = max(model.now_ms, model.gives_way.get(job["tube"], 0))
-        until_ms = from_ms + min(tracking.find_run_ms(model, job), 300_000)
-        table[key] = max(table.get(key, (0,))[0], until_ms), True
-    job["retry since"] = model.now_ms
+        until_ms = max(state["until"], from_ms + min(tracking.find_run_ms(model, job), 300_000))
+        pri = state["pri"] if _is_yielding(model, job, model.now_ms) else job["pri"]
+        next_pri = max(state["next"], job["pri"] + 1)
+        _update_yields(model, job, until=until_ms, pri=pri, owes=True, next=next_pri)
+    job["retry since"] = model.now_ms if job["retry since"] or is_postponed else -1
 
 
 def _find_turns(model: Model, job: Job) -> Any:
@@ -199,8 +210,15 @@ def _release_hold(model: Model, job: Job) -> None:
 
 
 def job_reserved(model: Model, job: Job) -> None:
-    _find_turns(model, job)["turn"] = job["token"]
-    _pay_turn(model, job)
+    _update_yields(model, job, owes=False)
+    if not is_retry(job):
+        _find_turns(model, job)["turn"] = job["token"]
+    elif job["group"]:
+        _find_turns(model, job)["retries"] = job["token"], job["pri"]
+    elif job["tube"] in model.groups:
+        _update_yields(model, job, retries=(job["token"], job["pri"]))
+    if is_retry(job) and job["pri"] >= find_yields(model, job["tube"])["pri"]:
+        _update_yields(model, job, next=0)
     enter_line(model, job)
 
 

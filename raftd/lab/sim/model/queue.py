@@ -131,7 +131,7 @@ class Model:
         self.puts: dict[str, int] = {}
         #: By tube, the token of its last turn, and how its retries yield.
         self.turns: dict[str, int] = {}
-        self.yields: dict[str, tuple[int, bool]] = {}
+        self.yields: dict[str, dict[str, Any]] = {}
         self.gives_way: dict[str, int] = {}  # until when, by tube
         self.deletes: dict[str, int] = {}
         self.max_job_bytes = _MAX_JOB_BYTES

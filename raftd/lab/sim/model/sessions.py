@@ -427,7 +427,7 @@ def _reserve(
     reserved: list[list[Any]] = []
     size = 0
     while len(reserved) < count and size < _MAX_BYTES and not session.get("silent"):
-        if (job := groups.choose(model, tubes, takes_turns)) is None:
+        if (job := groups.choose(model, tubes, "turns" if takes_turns else "age")) is None:
             break
         model.reserve(session["key"], job)
         if takes_turns:
@@ -597,17 +597,16 @@ def _serve_now(model: Model, session: Session, wait: Wait) -> None:
 
 def _dispatch_to(model: Model, wait: Wait) -> None:
     tubes = [tube for tube in wait["tubes"] if model.in_state("ready", tube)]
-    if wait["takes_turns"] or (not wait["subscription"] and model.level >= groups.TURNS_LEVEL):
+    order = "turns" if wait["takes_turns"] else "listed" if wait["subscription"] else "age"
+    if model.level >= groups.TURNS_LEVEL and (order != "listed" or len(tubes) > 1):
         while tubes and wait in model.waiters(tubes[0]) and model.remaining_steps > 0:
             model.spend(len(tubes) * model.cost["tube"])
-            if (job := groups.choose(model, tubes, wait["takes_turns"])) is None:
+            if (job := groups.choose(model, tubes, order)) is None:
                 return
             serve(model, job["tube"], wait, job)
-        unsorted, tubes = set(tubes), []
-        while job := groups.find_next(model, unsorted - set(tubes), wait["takes_turns"]):
+        unsorted, tubes = tubes, []
+        while job := groups.find_next(model, [one for one in unsorted if one not in tubes], order):
             tubes.append(job["tube"])
-    else:
-        tubes.sort(key=lambda tube: groups.gives_way(model, tube, model.now_ms))
     for tube in tubes:
         model.dispatch(tube)
 

@@ -22,29 +22,39 @@ _WORKFLOWS = Focus({"session workflow": 300, "session reserve": 150, "session fi
 _IMPORTS = Focus({"session import": 100, **_WORKFLOWS.events})
 
 
-@mutant("jobs without a group go first", turns, "select_group")
+@mutant("jobs without a group go first", turns, "select_head")
 def _jobs_without_a_group_go_first(original: Any) -> Any:
-    return lambda queue, table, ungrouped: None if ungrouped else original(queue, table, None)
+    return lambda table, job: (job.pri, table.turn, job.id) if job else original(table, None)
 
 
 @mutant("tubes take no turns", turns, "_rank")
 def _tubes_take_no_turns(original: Any) -> Any:
-    return lambda queue, job, takes_turns: original(queue, job, False)
+    return lambda queue, job, order: original(queue, job, "age" if order == "turns" else order)
 
 
-@mutant("retries never yield", turns, "_choose")
+@mutant("retries do not yield in a listed order", turns, "_rank")
+def _retries_do_not_yield_in_a_listed_order(original: Any) -> Any:
+    return lambda queue, job, order: original(queue, job, order)[: 1 if order == "listed" else None]
+
+
+@mutant("retries never yield", turns, "_yields")
 def _retries_never_yield(original: Any) -> Any:
-    return lambda job, retry, is_yielding: original(job, retry, False)
+    return lambda tube, pri, now_ms: False
 
 
-@mutant("retries always yield", turns, "_choose")
+@mutant("retries always yield", turns, "_yields")
 def _retries_always_yield(original: Any) -> Any:
-    return lambda job, retry, is_yielding: original(job, retry, True)
+    return lambda tube, pri, now_ms: True
 
 
 @mutant("retries stop yielding before the worker asks", turns, "_yields")
 def _retries_stop_yielding_before_the_worker_asks(original: Any) -> Any:
-    return lambda line, now_ms: now_ms < line.yield_until_ms
+    return lambda tube, pri, now_ms: pri >= tube.yield_pri and now_ms < tube.yield_until_ms
+
+
+@mutant("urgent retry starves less urgent retries", turns, "_find_retry")
+def _urgent_retry_starves_less_urgent_retries(original: Any) -> Any:
+    return lambda queue, tube, min_pri: original(queue, tube, 0)
 
 
 @mutant("tube without room does not give way", turns, "give_way")

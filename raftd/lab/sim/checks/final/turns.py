@@ -9,6 +9,8 @@ from collections import Counter, deque
 from itertools import count
 from random import Random
 
+from msgspec.structs import replace
+
 from raftd.jobs.machine import StateMachine
 from raftd.lab.sim.checks.final.draining import Application
 from raftd.lab.sim.checks.records import require
@@ -82,7 +84,9 @@ def check_turns(original: StateMachine, seed: int) -> None:
     if original.level >= TURNS_LEVEL:
         random = Random(f"turns {seed}")
         _check_pipeline(Application(original), _LIMITS[seed % len(_LIMITS)], random)
-        _check_shared_time(Application(original), random)
+        _check_shared_time(Application(original), random, is_listed=False)
+        _check_shared_time(Application(original), random, is_listed=True)
+        _check_less_urgent_retry(Application(original), random)
 
 
 def _check_pipeline(application: Application, limit: str, random: Random) -> None:
@@ -130,10 +134,12 @@ def _check_pipeline(application: Application, limit: str, random: Random) -> Non
         worker.finish(o.Delete([key]) if is_second else step, o.Fail([key], error="no room"))
 
 
-def _check_shared_time(application: Application, random: Random) -> None:
+def _check_shared_time(application: Application, random: Random, is_listed: bool) -> None:
     """Check the bounds of docs/reference/rules.md (Order) beside jobs that never succeed."""
     machine, failing = application.machine, random.randint(1, 6)
-    group, tube = random.choice((("", "first"), ("one", "first"), ("", "second")))
+    tube = "second" if is_listed else random.choice(("first", "second"))
+    pri = random.choice((1, 2))
+    failing_group, group = random.choice(("", "one")), random.choice(("", "one", "two"))
     kind, fields = random.choice(
         (
             (o.Fail, {"default_backoff": True}),
@@ -142,9 +148,11 @@ def _check_shared_time(application: Application, random: Random) -> None:
             (o.Release, {"is_snooze": True}),
         )
     )
-    application.put("first", jobs=failing, group=group)
+    urgent = o.NewJob(1, 0, 10 * _SLOW_MS, b"")  # the time to run outlasts the worker's pauses
+    application.perform(o.Put("first", [urgent] * failing, group=failing_group))
     last_failing = machine.last_id
-    worker = _Worker(application, ["first", "second"], random.choice((0, 1)))
+    prefetch = 1 if is_listed else random.choice((0, 1))
+    worker = _Worker(application, ["first", "second"], prefetch, takes_turns=not is_listed)
     pause_ms = random.choice((0, 0, 2 * _SLOW_MS))  # a worker can be slow to ask again
 
     def wait_for_turn(is_healthy: bool, bound_ms: int) -> None:
@@ -162,13 +170,36 @@ def _check_shared_time(application: Application, random: Random) -> None:
             application.wait(pause_ms)
             until_ms += pause_ms
 
-    application.put(tube, group=group)
-    wait_for_turn(True, 2 * failing * _SLOW_MS)
-    for _ in range(failing):
+    healthy = replace(urgent, pri=pri)
+    application.perform(o.Put(tube, [healthy], group=group))
+    wait_for_turn(True, 4 * failing * _SLOW_MS)
+    for _ in range(4 * failing):
         application.perform(o.Kick("first", failing, "delayed"))
         wait_for_turn(False, _SLOW_MS + 1_000)
-    application.put(tube, jobs=50, group=group)
+    application.perform(o.Put(tube, [healthy] * 50, group=group))
     for _ in range(2):
         wait_for_turn(True, _SLOW_MS)
         application.perform(o.Kick("first", failing, "delayed"))
         wait_for_turn(False, _SLOW_MS + _SLOW_MS // 10)
+
+
+def _check_less_urgent_retry(application: Application, random: Random) -> None:
+    """Check that urgent jobs that snooze forever let a less urgent retry run."""
+    worker = _Worker(application, ["first", "second"], 0)
+
+    def put(pri: int) -> int:
+        tube, group = random.choice(("first", "second")), random.choice(("", "one", "two"))
+        application.perform(o.Put(tube, [o.NewJob(pri, 0, 60_000, b"")], group=group))
+        return application.machine.last_id
+
+    def snooze() -> int:
+        job = worker.take()
+        assert job is not None, "a snoozed job is ready"
+        application.wait(_QUICK_MS)
+        worker.finish(o.Release([(job.id, job.token)], is_snooze=True))
+        return job.id
+
+    id = put(3)
+    snooze(), snooze(), put(1), put(2)
+    for _ in range(3):
+        require(any(snooze() == id for _ in range(12)), "I64", "urgent retries starve another")
