@@ -18,7 +18,7 @@ from raftd.jobs.model.session import AnySession
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies import overflow_and_dead_letters, records, unique_keys
 from raftd.jobs.state import Queue
-from raftd.jobs.workflows import parents_and_replacements
+from raftd.jobs.workflows import groups, parents_and_replacements
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r
 from raftd.schema.operations import Clear, Replay, Selection
@@ -169,6 +169,7 @@ def _move(queue: Queue, session: AnySession, job: Job, name: str) -> bool:
     reservations.dequeue(queue, job)
     records.move_job(queue, job, queue.tube(name))
     records.clear_dead_state(queue, job)
+    groups.job_replayed(queue, job)
     placement.make_ready(queue, job, JobEventKind.MOVED, session.key)
     queue.drop_if_unused(before)
     return True

@@ -123,6 +123,8 @@ class Rules(Struct, frozen=True):
     names_http_workers: Annotated[bool, Since(11)]
     #: A rejection states which resource is lacking.
     states_causes: Annotated[bool, Since(11)]
+    #: A kick in a dead letter tube does not end the job's hold.
+    holds_after_kicks: Annotated[bool, Since(11)]
 
 
 @cache

@@ -159,7 +159,9 @@ def _enter_line(queue: Queue, job: Job, member: Member) -> None:
         groups.last_position += 1
     member.position = _FRONT if is_back else groups.last_position
     member.group.line.add((member.position, job.id))
-    if member.holds and (is_back or not queue.policy_record(job).dead_reason):
+    if member.holds and (
+        is_back or not (queue.rules.holds_after_kicks or queue.policy_record(job).dead_reason)
+    ):
         _release_hold(queue, job, member)
 
 
@@ -311,6 +313,13 @@ def move(queue: Queue, job: Job, target: Tube) -> None:
     if member is not None:
         _leave_group(queue, job, member)
         member.group = _enter_group(queue, target, member.group.name)
+
+
+def job_replayed(queue: Queue, job: Job) -> None:
+    """End the hold of a job that a replay has moved, unless it has returned to the held group."""
+    member = queue.workflows.members.get(job.id)
+    if queue.rules.holds_after_kicks and member and member.holds not in ("", job.tube.name):
+        _release_hold(queue, job, member)
 
 
 def job_removed(queue: Queue, job: Job) -> None:

@@ -134,6 +134,16 @@ def test_a_job_that_is_put_as_buried_holds_its_group_only_if_it_is_first():
     assert queue.drain() == [1, 2]
 
 
+@pytest.mark.parametrize(("level", "started"), [(10, [2]), (11, [])])
+def test_a_kick_in_the_dead_letter_tube_does_not_end_a_hold(level, started):
+    queue = stop_first_job("moved", holds=True)
+    queue.machine.level = level
+    queue.change(o.DeadLetter, *queue.ids("dead"))
+    assert queue.request(o.KickJobs([1])) == r.UnchangedJobs([])
+    assert queue.drain() == started
+    assert queue.drain("dead") + started + queue.drain() == [1, 2]
+
+
 def test_a_hold_outlives_the_other_jobs_of_its_group():
     queue = stop_first_job("moved", holds=True)
     queue.cancel(2)

@@ -11,7 +11,7 @@ from typing import Any
 
 from raftd.lab.sim.model import tracking
 
-TURNS_LEVEL = 11
+TURNS_LEVEL = _KICKS_LEVEL = 11
 _MAX_RETRY_HEADS = 8
 #: The fields of a job that name a tube in which its group exists.
 _TUBES = ("tube", "holds")
@@ -198,9 +198,14 @@ def enter_line(model: Model, job: Job) -> None:
     if not job["group"] or job["position"] is not None:
         return
     is_back = job["holds"] == job["tube"]
-    if job["holds"] and (is_back or not job["dead_reason"]):
+    if job["holds"] and (is_back or (not job["dead_reason"] and model.level < _KICKS_LEVEL)):
         _release_hold(model, job)
     job["position"] = -1 if is_back else model.next_order()
+
+
+def job_replayed(model: Model, job: Job) -> None:
+    if model.level >= _KICKS_LEVEL and job["holds"] not in ("", job["tube"]):
+        _release_hold(model, job)
 
 
 def _release_hold(model: Model, job: Job) -> None:

@@ -639,5 +639,6 @@ def _replay_job(model: Model, key: tuple[int, int], action: str, target: str, jo
         job["state"] = "dequeued"
         _move(model, job, target)
         _revive(model, job)
+        groups.job_replayed(model, job)
         model.enqueue(job, 0)
     return True

@@ -15,7 +15,7 @@ from raftd.jobs.state import Queue
 from raftd.jobs.workflows import groups, parents_and_replacements, turns
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
-from raftd.lab.sim.mutants.registry import mutant
+from raftd.lab.sim.mutants.registry import disable_rule, mutant
 from raftd.schema import operations as o
 
 _WORKFLOWS = Focus({"session workflow": 300, "session reserve": 150, "session finish": 100})
@@ -96,6 +96,9 @@ def _buried_job_keeps_its_place_in_its_group(original: Any) -> Any:
 @mutant("job put as buried does not hold its group", groups, "job_put_buried", focus=_IMPORTS)
 def _job_put_as_buried_does_not_hold_its_group(original: Any) -> Any:
     return lambda queue, job: None
+
+
+disable_rule("kick of a dead letter ends its hold", "holds_after_kicks", _WORKFLOWS)
 
 
 @mutant("job put as buried is ready", puts, "insert_jobs", focus=_IMPORTS)

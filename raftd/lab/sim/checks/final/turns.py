@@ -1,4 +1,4 @@
-"""The invariants that a pipeline drains (I53), and that every job gets its turn (I64).
+"""The invariants that a pipeline drains (I53), and that each job runs in its turn (I48, I64).
 
 A worker with one thread runs on a copy of the final state. The seed selects the scenario.
 """
@@ -87,6 +87,7 @@ def check_turns(original: StateMachine, seed: int) -> None:
         _check_shared_time(Application(original), random, is_listed=False)
         _check_shared_time(Application(original), random, is_listed=True)
         _check_less_urgent_retry(Application(original), random)
+        _check_hold(Application(original))
 
 
 def _check_pipeline(application: Application, limit: str, random: Random) -> None:
@@ -203,3 +204,15 @@ def _check_less_urgent_retry(application: Application, random: Random) -> None:
     snooze(), snooze(), put(1), put(2)
     for _ in range(3):
         require(any(snooze() == id for _ in range(12)), "I64", "urgent retries starve another")
+
+
+def _check_hold(application: Application) -> None:
+    """Check that a dead letter holds its group, even if it dies again and is kicked."""
+    policy = Policy(is_ordered=True, holds_on_dead=True, dead_letter="second")
+    application.perform(o.SetPolicies([PolicyChange("first", policy)]))
+    application.put("first", jobs=2, group="one")
+    for tube in "first", "second":
+        (job,) = application.perform(o.Reserve([tube])).jobs
+        application.perform(o.DeadLetter([(job.id, job.token)]))
+    application.perform(o.KickJobs([job.id]))
+    require(not application.perform(o.Reserve(["first"])).jobs, "I48", "a kick has ended a hold")
