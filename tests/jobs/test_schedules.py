@@ -65,6 +65,31 @@ def test_a_tick_of_a_changed_paused_or_removed_schedule_is_ignored():
     )
 
 
+@pytest.mark.parametrize(
+    ("level", "every_ms", "proposed_ms", "next_ms"),
+    [
+        (11, 1_000, 2_400, 2_000),
+        (11, 1_000, 7_400, 7_000),
+        (11, 1_000, 1_900, 1_900),  # the clock was set back, and 1,000 must not be repeated
+        (11, 500, 2_400, 2_400),
+        (10, 1_000, 2_400, 2_400),
+    ],
+)
+def test_a_pause_does_not_restart_an_interval(level, every_ms, proposed_ms, next_ms):
+    queue = Schedules()
+    queue.machine.level = level
+    queue.change(operations.SetSchedule("daily", operations.Plan("mail", JOB, every_ms=1_000)))
+    queue.tick(0, 1_000)
+    queue.tick(1_000, 2_000)
+    for is_paused in True, False, True, False:
+        queue.change(operations.PauseSchedule("daily", is_paused))
+    queue.change(operations.SetSchedule("daily", operations.Plan("other", JOB, every_ms=every_ms)))
+    queue.restarted()
+    queue.tick(0, proposed_ms, version=2)
+    assert queue.daily.next_ms == next_ms
+    assert not queue.machine.schedules.paused_next_ms
+
+
 def test_missed_occurrences_are_counted():
     queue = Schedules()
     queue.plan()

@@ -80,6 +80,8 @@ class Schedules:
         self.last_version = 0
         #: The user (`Access.identity`) who has set each schedule, since feature level 9.
         self.owners: dict[str, str] = {}
+        #: The next occurrence before a pause, from which the interval continues afterward.
+        self.paused_next_ms: dict[str, int] = {}
         #: At most `MAX_SCHEDULES` records by (name, owner), oldest first.
         self.completed: dict[tuple[str, str], CompletedSchedule] = {}
         self.body_bytes = 0  # total size of the job bodies and headers
@@ -146,6 +148,8 @@ class Schedules:
         self.last_version += 1
         if existing is not None:
             self.drop(existing)
+            if plan is None or not _has_same_times(existing.plan, plan):
+                self.paused_next_ms.pop(name, None)
         if plan is not None:
             old = existing if existing is not None and keeps_state else Schedule(name, 0, plan)
             next_ms = old.next_ms if _has_same_times(old.plan, plan) else 0
@@ -167,3 +171,11 @@ class Schedules:
             schedule.is_paused, schedule.next_ms = is_paused, 0
             self.add(schedule)
         return r.Paused()
+
+    def continue_interval(self, schedule: Schedule, next_ms: int) -> int:
+        """Return the next occurrence, given the leader's `next_ms`, which ignores any pause."""
+        if paused_ms := self.paused_next_ms.pop(schedule.name, 0):
+            continued_ms = next_ms - (next_ms - paused_ms) % schedule.plan.every_ms
+            if continued_ms > schedule.last_ms:  # the clock may have been set back
+                return continued_ms
+        return next_ms

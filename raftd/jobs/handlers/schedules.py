@@ -62,7 +62,7 @@ def tick(queue: Queue, tick: Tick) -> None:
         else:
             schedule.skipped += 1
     schedules.drop(schedule)
-    schedule.next_ms = tick.next_ms
+    schedule.next_ms = schedules.continue_interval(schedule, tick.next_ms)
     if tick.next_ms:
         schedules.add(schedule)
         return
@@ -131,6 +131,10 @@ def _admit_plan(
 
 
 def pause(queue: Queue, session: AnySession, operation: o.PauseSchedule) -> r.ScheduleReply:
+    schedule = queue.schedules.by_name.get(operation.name)
+    keeps_interval = operation.is_paused and queue.rules.keeps_intervals
+    if keeps_interval and schedule and schedule.next_ms and schedule.plan.every_ms:
+        queue.schedules.paused_next_ms[schedule.name] = schedule.next_ms
     reply = queue.schedules.pause(operation.name, operation.is_paused)
     if type(reply) is r.Paused:
         action = "pause-schedule" if operation.is_paused else "resume-schedule"

@@ -125,6 +125,8 @@ class Rules(Struct, frozen=True):
     states_causes: Annotated[bool, Since(11)]
     #: A kick in a dead letter tube does not end the job's hold.
     holds_after_kicks: Annotated[bool, Since(11)]
+    #: A pause does not shift the occurrences of a schedule with an interval.
+    keeps_intervals: Annotated[bool, Since(11)]
 
 
 @cache

@@ -106,7 +106,7 @@ def test_resumed_schedule_continues():
             )
             cluster.run(100)
     cluster.run(2_500)
-    assert beat(cluster).put == 2
+    assert beat(cluster).put == 3  # the pauses do not shift the occurrences
 
 
 def test_paused_schedule_appends_no_entries():

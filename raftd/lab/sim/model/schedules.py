@@ -22,8 +22,10 @@ _PLAN_DEFAULTS: tuple[Any, ...] = (False, False, [], 0)
 _CORRECTIONS_LEVEL = 7
 #: Feature level from which a schedule keeps its state, and a one-time schedule waits for room.
 _UPDATE_LEVEL = 10
+#: Feature level from which an interval continues after a pause.
+_INTERVALS_LEVEL = 11
 #: The fields of a plan: cron, zone, every_ms and at_ms.
-_TIMES, _AT = slice(2, 6), 5
+_TIMES, _EVERY, _AT = slice(2, 6), 4, 5
 
 Model = Any  # avoids a circular import
 
@@ -65,7 +67,7 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
             if is_update and schedule is not None:
                 new |= {key: schedule[key] for key in ("paused", "last", "job", "put", "skipped")}
                 if plan[_TIMES] == schedule["plan"][_TIMES]:
-                    new["next"] = schedule["next"]
+                    new |= {"next": schedule["next"], "known": schedule.get("known")}
                 if plan[0] != schedule["plan"][0]:
                     new["job"] = 0
             model.schedules[name] = new
@@ -75,6 +77,8 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
     if tag == PAUSE:
         (is_paused,) = rest
         if schedule["paused"] != is_paused:
+            if model.level >= _INTERVALS_LEVEL and schedule["plan"][_EVERY] and schedule["next"]:
+                schedule["known"] = schedule["next"]
             schedule |= {"paused": is_paused, "next": 0}
             _move_to_end(model, name)
         return [PAUSED]
@@ -163,6 +167,10 @@ def tick(
             schedule["last"] = due_ms
         schedule["put" if is_put else "skipped"] += 1
     schedule["next"] = next_ms
+    if known_ms := schedule.pop("known", None):
+        every_ms = schedule["plan"][_EVERY]
+        continued_ms = known_ms + (next_ms - known_ms) // every_ms * every_ms
+        schedule["next"] = continued_ms if continued_ms > schedule["last"] else next_ms
     if next_ms:
         _move_to_end(model, name)
     else:

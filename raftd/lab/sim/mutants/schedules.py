@@ -7,7 +7,7 @@ from typing import Any
 from raftd.jobs.containers.schedule_table import Schedules
 from raftd.jobs.handlers import idle_periods, schedules
 from raftd.lab.sim.mutants.focus import Focus
-from raftd.lab.sim.mutants.registry import mutant
+from raftd.lab.sim.mutants.registry import disable_rule, mutant
 from raftd.schema.commands import Tick
 from raftd.schema.operations import Plan
 
@@ -27,6 +27,9 @@ def _unchanged_schedule_replaced(original: Any) -> Any:
 @mutant("changed schedule starts over", Schedules, "set", focus=_SCHEDULING)
 def _changed_schedule_starts_over(original: Any) -> Any:
     return lambda table, name, plan, version, _: original(table, name, plan, version, False)
+
+
+disable_rule("pause restarts an interval", "keeps_intervals", _SCHEDULING)
 
 
 @mutant("completed schedule forgotten", Schedules, "complete", focus=_SCHEDULING)
