@@ -43,12 +43,23 @@ def close(queue: Queue, session: AnySession, id: int) -> r.Touched | Refusal:
     """Let a parent become ready when its children have ended. Repeating this has no effect."""
     job = find_parent(queue, session, id)
     if not isinstance(job, Job):
-        return job
+        return r.Touched() if _has_run(queue, session, id) else job
     parent = queue.workflows.parents[id]
     if parent.is_open:
         parent.is_open = False
         parents_and_replacements.set_timer(queue, id, None if parent.pending else queue.now_ms)
     return r.Touched()
+
+
+def _has_run(queue: Queue, session: AnySession, id: int) -> bool:
+    """Return whether a job has run and left a tube into which the session may put jobs."""
+    tube, ending = queue.tracking.endings.find_replicated(id) or ("", "")
+    return (
+        queue.rules.closes_ended_parents
+        and id not in queue.jobs
+        and ending in ("done", "retained", "dead")
+        and queue.access.allows(session.login, Right.PUT, tube, queue.now_ms)
+    )
 
 
 def timer_fired(queue: Queue, id: int, due_ms: int) -> None:

@@ -127,6 +127,8 @@ class Rules(Struct, frozen=True):
     holds_after_kicks: Annotated[bool, Since(11)]
     #: A pause does not shift the occurrences of a schedule with an interval.
     keeps_intervals: Annotated[bool, Since(11)]
+    #: Closing a parent can be repeated after the parent has run.
+    closes_ended_parents: Annotated[bool, Since(11)]
 
 
 @cache

@@ -253,3 +253,14 @@ def test_cancelling_a_parent_cancels_its_descendants():
     queue.change(o.Release, 2)
     assert {queue.outcome(id, ["mail", "parents"]) for id in range(1, 6)} == {"cancelled"}
     assert queue.is_empty()
+
+
+@pytest.mark.parametrize(("level", "unchanged"), [(10, [1, 2]), (11, [2])])
+def test_closing_can_be_repeated_after_the_parent_has_run(level, unchanged):
+    queue = Flows()
+    queue.machine.level = level
+    queue.close(queue.open())
+    queue.cancel(queue.open())
+    queue.later(1)
+    assert queue.drain("parents") == [1]
+    assert queue.request(o.CloseParents([1, 2])) == r.UnchangedJobs(unchanged)

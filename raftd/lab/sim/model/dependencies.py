@@ -15,7 +15,7 @@ from raftd.lab.sim.model.users import NOT_FOUND, Key, Refusal
 
 WAITING_MS = 1 << 60
 _WORKFLOW_ENDINGS_LEVEL = 9
-_DEAD_REPLACED_LEVEL = 11
+_DEAD_REPLACED_LEVEL = _REPEATED_CLOSE_LEVEL = 11
 _OUTCOMES = ("done", "dead", "cancelled", "expired", "removed")
 
 Model = Any  # avoids a circular import
@@ -73,6 +73,10 @@ def check_parent(model: Model, key: Key, id: int) -> Refusal:
 
 
 def close(model: Model, key: Key, id: int) -> Refusal:
+    if id not in model.jobs and id in model.endings and id not in model.inherited:
+        tube, outcome = model.endings[id]
+        has_run = outcome in ("done", "retained", "dead") and model.level >= _REPEATED_CLOSE_LEVEL
+        return None if has_run and access.allows(model, key, "put", tube) else [NOT_FOUND]
     if id not in model.jobs or id not in model.parents:
         return [NOT_FOUND]
     if model.parents[id]["open"]:

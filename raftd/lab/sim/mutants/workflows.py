@@ -158,6 +158,9 @@ def _children_of_an_expired_parent_rejected(original: Any) -> Any:
     return lambda queue, id: False
 
 
+disable_rule("parent that has run cannot be closed again", "closes_ended_parents", _WORKFLOWS)
+
+
 @mutant("waiting job treated as delayed", Job, "is_waiting")
 def _waiting_job_treated_as_delayed(original: Any) -> Any:
     return property(lambda self: False)

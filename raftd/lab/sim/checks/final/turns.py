@@ -1,4 +1,4 @@
-"""The invariants that a pipeline drains (I53), and that each job runs in its turn (I48, I64).
+"""The invariants that a pipeline drains (I53), and each job runs in its turn (I48, I49, I64).
 
 A worker with one thread runs on a copy of the final state. The seed selects the scenario.
 """
@@ -88,6 +88,7 @@ def check_turns(original: StateMachine, seed: int) -> None:
         _check_shared_time(Application(original), random, is_listed=True)
         _check_less_urgent_retry(Application(original), random)
         _check_hold(Application(original))
+        _check_repeated_close(Application(original))
 
 
 def _check_pipeline(application: Application, limit: str, random: Random) -> None:
@@ -216,3 +217,14 @@ def _check_hold(application: Application) -> None:
         application.perform(o.DeadLetter([(job.id, job.token)]))
     application.perform(o.KickJobs([job.id]))
     require(not application.perform(o.Reserve(["first"])).jobs, "I48", "a kick has ended a hold")
+
+
+def _check_repeated_close(application: Application) -> None:
+    application.put("first", open_ms=60_000)
+    close = o.CloseParents([application.machine.last_id])
+    application.perform(close)
+    application.wait(1)
+    (job,) = application.perform(o.Reserve(["first"])).jobs
+    application.perform(o.Delete([(job.id, job.token)]))
+    is_closed = application.perform(close) == r.UnchangedJobs([])
+    require(is_closed, "I49", "a parent that has run cannot be closed again")
