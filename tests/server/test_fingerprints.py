@@ -108,3 +108,19 @@ def test_key_without_a_fingerprint_from_before_the_upgrade_stays_valid():
     assert producers.machine.keys.used["k"].fingerprint == b""
     producers.machine.level = FINGERPRINTS_LEVEL
     assert producers.third_party() == REPEATED
+
+
+@pytest.mark.parametrize("protocol", ["python", "third_party"])
+def test_replayed_child_can_repeat_the_put_of_its_sibling(protocol):
+    producers = Producers()
+    put, submit = getattr(producers, protocol), producers.client.submit
+    job = o.NewJob(1, 0, 60_000, b"")
+    submit(o.Put("parents", [job], open_ms=60_000))
+    submit(o.Put("children", [job], parent=1))
+    submit(o.Reserve(["children"]))
+    assert put(parent=1) == InsertedMany(3, 1, False)
+    assert put() == KeyReused()
+    submit(o.DeadLetter([(2, 0)]))
+    submit(o.KickJobs([2]))
+    assert submit(o.Reserve(["children"]))[0][1].jobs[0].parent == 0
+    assert (put(), put(b"other")) == (InsertedMany(3, 1, True), KeyReused())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 from msgspec.structs import replace
 
 from raftd.jobs.capacity.sizes import header_bytes
@@ -9,6 +11,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.placement import apply_defaults
 from raftd.limits import (
     MAX_COMPANION_BYTES,
+    MAX_CREDIT,
     MAX_DELIVERED_BYTES,
     MAX_OLD_RESULT_BYTES,
     MAX_PUT_BYTES,
@@ -26,6 +29,9 @@ from raftd.server.auth.read_permissions import (
 )
 from raftd.wire import client as w
 from raftd.wire.fingerprints import compute_fingerprint
+
+#: The bytes that are hashed in search of a put's parent, and what a job adds to its body.
+_MAX_HASHED_BYTES, _JOB_BYTES = 8 << 20, 100
 
 DRAINING = w.Failed(
     AdminOutcome.DRAINING, "this node is draining and rejects new jobs; use another node"
@@ -87,8 +93,36 @@ def add_fingerprint(
     used = machine.keys.find(machine.access.scope_key(login, put.key, now_ms), now_ms)
     if machine.level < FINGERPRINTS_LEVEL or (used is not None and not used.fingerprint):
         return put
+    return replace(put, fingerprint=_compute_fingerprint(request, put))
+
+
+def match_earlier_sibling(
+    request: w.OperationRequest, put: operations.Operation, machine: StateMachine, token: bytes
+) -> operations.Operation:
+    """Return `put` with the stored fingerprint of its key, if it only lacks its earlier parent.
+
+    A child loses its parent when it dies. After a replay, its worker thus repeats the put of a
+    sibling without the parent. `token` identifies the worker's session.
+    """
+    former_ids = machine.workflows.former_parent_ids
+    if not former_ids.count or type(put) is not operations.Put or not put.key or put.parent:
+        return put
+    session, now_ms = machine.clients.by_token.get(token), machine.now_ms
+    key = machine.access.scope_key(session.login if session else None, put.key, now_ms)
+    used = machine.keys.find(key, now_ms)
+    if session is None or used is None or used.fingerprint == put.fingerprint:
+        return put
+    parents = dict.fromkeys(former_ids.get(id) for _, id in islice(session.reserved, MAX_CREDIT))
+    size_bytes = header_bytes(put.headers) + sum(len(job.body) + _JOB_BYTES for job in put.jobs)
+    for parent in islice(filter(None, parents), 1 + _MAX_HASHED_BYTES // max(1, size_bytes)):
+        if _compute_fingerprint(request, replace(put, parent=parent)) == used.fingerprint:
+            return replace(put, fingerprint=used.fingerprint)
+    return put
+
+
+def _compute_fingerprint(request: w.OperationRequest, put: operations.Put) -> bytes:
     run_at_s = None if request.run_at_ms is None else request.run_at_ms / 1000
-    return replace(put, fingerprint=compute_fingerprint(put, [run_at_s] * len(put.jobs)))
+    return compute_fingerprint(put, [run_at_s] * len(put.jobs))
 
 
 def prepare(
