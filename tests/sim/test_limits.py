@@ -4,6 +4,7 @@ import pytest
 
 from raftd.lab.sim import mutants
 from raftd.lab.sim.checks.final.draining import check_drains
+from raftd.lab.sim.checks.final.turns import check_turns
 from raftd.lab.sim.checks.records import Violation
 from tests.jobs.harness import Queue
 
@@ -40,3 +41,10 @@ def test_mutant_violates_its_invariant(name, invariant):
     with mutants.applied(name), pytest.raises(Violation, match=invariant):
         # With the second seed, the disk is larger than the memory.
         check_drains(Queue().machine, seed=2 if "sets" in name else 0)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_cycle_of_full_tubes_drains_only_with_its_allowance(seed):
+    check_turns(Queue().machine, seed)
+    with mutants.applied("full tubes wait for each other"), pytest.raises(Violation, match="I53"):
+        check_turns(Queue().machine, seed)

@@ -9,9 +9,13 @@ from raftd.jobs.handlers import job_operations, puts
 from raftd.jobs.levels import old_requests
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import AnySession
+from raftd.jobs.policies.overflow_and_dead_letters import has_room_in_all
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+
+#: The limit also ends the search if it enters a cycle that excludes the step's own tube.
+_MAX_CYCLE_TUBES = 100
 
 
 def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r.OperationReply:
@@ -32,14 +36,38 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
         is_started = all(put.is_follow_up is not False for put in step.puts)
     else:  # only a step that is no larger than its job passes a limit
         is_started = cost.jobs <= 1 and cost.body_bytes <= len(job.body)
-    if rejection := admission.admit(queue, admission.find_payer(queue, session), cost, is_started):
-        can_wait = is_started and queue.rules.postpones_steps
+    payer = admission.find_payer(queue, session)
+    can_wait = is_started and queue.rules.postpones_steps
+    rejection = admission.admit(queue, payer, cost, is_started)
+    if type(rejection) is r.TubeFull and can_wait and _closes_cycle(queue, job, cost):
+        cost.may_overfill = True
+        rejection = admission.admit(queue, payer, cost, is_started)
+    if rejection:
         return _reject(queue, job, cost, rejection) if can_wait else rejection
     first_id = queue.last_id + 1
     for put in step.puts:
         puts.insert_jobs(queue, session, queue.tube(put.tube), put)
     job_operations.delete(queue, session, *step.job, step.result)
     return r.InsertedMany(first_id, cost.jobs, False)
+
+
+def _closes_cycle(queue: Queue, job: Job, cost: Cost) -> bool:
+    """Record the full tube that a step waits for, and return whether that tube waits for the step.
+
+    Tubes that wait for each other would never make room (I53). A step that multiplies its job
+    could not end this, and would only use up the allowance.
+    """
+    full = (name for name, gain in cost.growth.items() if not has_room_in_all(queue, {name: gain}))
+    name = min(full, default="")
+    jobs = cost.growth.get(name, (0, 0))[0] + (name == job.tube.name)
+    if jobs != 1 or not _can_ever_fit(queue, job, cost):
+        return False
+    job.tube.waits_for = name
+    for _ in range(_MAX_CYCLE_TUBES):
+        if (tube := queue.tubes.get(name)) is None or tube is job.tube:
+            return tube is not None
+        name = tube.waits_for
+    return False
 
 
 def _reject(queue: Queue, job: Job, cost: Cost, rejection: Rejection) -> Rejection:

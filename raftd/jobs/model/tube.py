@@ -92,6 +92,8 @@ class Tube:
     retry_pri: int = 0
     #: Log time until which the tube gives way to other tubes, because its steps lack room.
     gives_way_until_ms: int = 0
+    #: The name of the last full tube that has rejected the successor of one of its jobs.
+    waits_for: str = ""
     #: The token of the last job for a worker whose tubes take turns.
     turn: int = 0
     groups: TubeGroups | None = None

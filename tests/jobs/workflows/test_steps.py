@@ -61,6 +61,26 @@ def test_a_rejected_step_changes_nothing(tubes, options, reply):
     assert (list(queue.machine.jobs), queue.where(1)) == ([1, 2], ("mail", "reserved"))
 
 
+def test_full_tubes_that_wait_for_each_other_have_an_allowance():
+    queue, job = with_reserved_job(mail=Policy(max_jobs=1), other=Policy(max_jobs=1))
+    queue.add(tube="other")
+    (other,) = queue.request(o.Reserve(["other"])).jobs
+    assert queue.request(step(job, "other")) == r.TubeFull()
+    assert queue.request(step(other, "mail", "mail")) == r.JobTooBig()
+    assert queue.request(step(other, "mail", "audit")) == r.InsertedMany(3, 2, False)
+    assert queue.request(step(job, "other")) == r.InsertedMany(5, 1, False)
+
+
+def test_full_tubes_without_a_cycle_have_no_allowance():
+    queue, job = with_reserved_job(**dict.fromkeys(("mail", "other", "last"), Policy(max_jobs=1)))
+    queue.add(tube="other")
+    queue.add(tube="last")
+    (other,) = queue.request(o.Reserve(["other"])).jobs
+    for _ in range(2):
+        assert queue.request(step(job, "other")) == r.TubeFull()
+        assert queue.request(step(other, "last")) == r.TubeFull()
+
+
 def test_a_step_that_does_not_grow_a_full_tube_is_accepted():
     queue, job = with_reserved_job()
     queue.add(count=2)

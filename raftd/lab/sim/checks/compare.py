@@ -103,7 +103,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
                 *(tube.turn, tube.yield_until_ms, tube.yield_pri, tube.owes_turn),
                 *(tube.next_retry_pri, (tube.retry_turn, tube.retry_pri)),
             ],
-            "gives way": tube.gives_way_until_ms,
+            "gives way, waits for": [tube.gives_way_until_ms, tube.waits_for],
             "next": (job := find_next(machine, tube, machine.now_ms)) and job.id,
         }
         for tube in machine.tubes.values()
@@ -483,7 +483,7 @@ def _describe_tube(model: Model, name: str) -> Description:
         else None,
         "groups": _describe_model_groups(model, name),
         "turn, yields": [model.turns.get(name, 0), *groups.find_yields(model, name).values()],
-        "gives way": model.gives_way.get(name, 0),
+        "gives way, waits for": [model.gives_way.get(name, 0), model.waits_for.get(name, "")],
         "next": (job := groups.find_next(model, [name])) and job["id"],
         "put, deleted": [model.puts.get(name, 0), model.deletes.get(name, 0)],
         "using, watching": [

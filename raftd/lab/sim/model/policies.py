@@ -212,7 +212,7 @@ def make_room_in_all(model: Model, growth: dict[str, tuple[int, int]]) -> bool:
 
 def _select_evicted(model: Model, tube: str, jobs: int, size: int) -> list[Job] | None:
     policy = model.policies.get(tube)
-    if policy is None or _fits(model, tube, [], jobs, size):
+    if policy is None or fits(model, tube, [], jobs, size):
         return []
     if policy["overflow"] == "reject":
         return None
@@ -223,11 +223,11 @@ def _select_evicted(model: Model, tube: str, jobs: int, size: int) -> list[Job] 
     cost = model.cost["eviction"]
     max_removed = jobs + max(0, model.remaining_steps) // cost
     to_remove: list[Job] = []
-    while not _fits(model, tube, to_remove, jobs, size) and len(to_remove) < min(
+    while not fits(model, tube, to_remove, jobs, size) and len(to_remove) < min(
         max_removed, len(ready)
     ):
         to_remove.append(ready[len(to_remove)])
-    if not _fits(model, tube, to_remove, jobs, size):
+    if not fits(model, tube, to_remove, jobs, size):
         model.spend(max(0, len(to_remove) - jobs) * cost)
         return None
     model.steps += min(len(to_remove), jobs) * cost
@@ -254,7 +254,7 @@ def _evict(model: Model, tube: str, to_remove: list[Job]) -> bool:
     return True
 
 
-def _fits(model: Model, tube: str, excluded: list[Job], jobs: int, size: int) -> bool:
+def fits(model: Model, tube: str, excluded: list[Job], jobs: int, size: int) -> bool:
     policy = model.policies[tube]
     existing = [job for job in model.jobs.values() if job["tube"] == tube and job not in excluded]
     has_room = not policy["max_jobs"] or len(existing) + jobs <= policy["max_jobs"]
@@ -265,7 +265,7 @@ def _fits(model: Model, tube: str, excluded: list[Job], jobs: int, size: int) ->
 
 
 def has_room(model: Model, tube: str, size: int) -> bool:
-    return tube not in model.policies or _fits(model, tube, [], 1, size)
+    return tube not in model.policies or fits(model, tube, [], 1, size)
 
 
 def _dead_letter_has_room(model: Model, tube: str, jobs: list[Job]) -> bool:
@@ -275,7 +275,7 @@ def _dead_letter_has_room(model: Model, tube: str, jobs: list[Job]) -> bool:
     size = sum(len(job["body"]) for job in jobs)
     if model.policies[target]["overflow"] == "drop_oldest":
         return make_room(model, target, len(jobs), size)
-    return _fits(model, target, [], len(jobs), size)
+    return fits(model, target, [], len(jobs), size)
 
 
 def _find_ttl(model: Model, job: Job) -> int:
@@ -630,7 +630,7 @@ def _replay_job(model: Model, key: tuple[int, int], action: str, target: str, jo
     else:
         tube = job["tube"]
         never_evicts = model.level >= tracking.DEPARTURES_LEVEL and target in model.policies
-        if never_evicts and not _fits(model, target, [], 1, len(job["body"])):
+        if never_evicts and not fits(model, target, [], 1, len(job["body"])):
             return False
         if not target or not make_room(model, target, 1, len(job["body"])):
             return False

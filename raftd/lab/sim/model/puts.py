@@ -291,6 +291,26 @@ def _fit_in_empty_tube(model: Model, tube: str, puts: list[PutFields]) -> bool:
     )
 
 
+def _is_in_cycle(model: Model, job: Job, cost: RequestCost, puts: list[PutFields]) -> bool:
+    full = [
+        tube
+        for tube in sorted(cost.growth.keys() & model.policies.keys())
+        if not policies.fits(model, tube, [], *cost.growth[tube])
+    ]
+    if (
+        model.level < groups.TURNS_LEVEL
+        or not full
+        or sum(len(put.jobs) for put in puts if put.tube == full[0]) != 1
+        or not all(_fit_in_empty_tube(model, name, puts) for name in cost.growth)
+    ):
+        return False
+    model.waits_for[job["tube"]] = full[0]
+    path = [full[0]]
+    while path[-1] in model.waits_for and len(path) < 100:
+        path.append(model.waits_for[path[-1]])
+    return job["tube"] in path
+
+
 def delete_and_put(
     model: Model, key: Key, reservation: list[int], operations: list[Any], result: bytes = b""
 ) -> list[Any]:
@@ -311,9 +331,12 @@ def delete_and_put(
     is_small = cost.jobs <= 1 and sum(map(len, cost.bodies)) <= len(job["body"])
     user = access.find_session_user(model, key)
     is_started = False not in [put.is_follow_up for put in puts]
-    if refusal := capacity.admit(
-        model, user, cost, is_started if model.level >= capacity.LEVEL else is_small
-    ):
+    is_allowed = is_started if model.level >= capacity.LEVEL else is_small
+    refusal = capacity.admit(model, user, cost, is_allowed)
+    if refusal == [TUBE_FULL] and is_started and _is_in_cycle(model, job, cost, puts):
+        cost.may_overfill = True
+        refusal = capacity.admit(model, user, cost, is_started)
+    if refusal:
         if model.level < groups.TURNS_LEVEL or not is_started or refusal == [capacity.JOB_TOO_BIG]:
             return refusal
         if not all(_fit_in_empty_tube(model, name, puts) for name in cost.growth):

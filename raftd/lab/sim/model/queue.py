@@ -133,6 +133,7 @@ class Model:
         self.turns: dict[str, int] = {}
         self.yields: dict[str, dict[str, Any]] = {}
         self.gives_way: dict[str, int] = {}  # until when, by tube
+        self.waits_for: dict[str, str] = {}  # the full tube of the last rejected step, by tube
         self.deletes: dict[str, int] = {}
         self.max_job_bytes = _MAX_JOB_BYTES
         self.is_disk_space_low = False
@@ -464,7 +465,8 @@ class Model:
         existing = self.tubes()
         self.spend(len(self.pauses.keys() - existing) * self.cost["paused_tube"])
         pauses = self.pauses, self.pause_lengths, self.pause_counts
-        for table in (*pauses, self.puts, self.deletes, self.turns, self.yields, self.gives_way):
+        turns = self.turns, self.yields, self.gives_way, self.waits_for
+        for table in (*pauses, *turns, self.puts, self.deletes):
             for name in table.keys() - existing:
                 del table[name]
         self.undispatched = [name for name in self.undispatched if name in existing]

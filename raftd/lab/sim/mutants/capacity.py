@@ -21,6 +21,7 @@ from raftd.jobs.capacity.allowances import Space
 from raftd.jobs.capacity.kept_data import Kept
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.kept_errors import KeptErrors
+from raftd.jobs.handlers import successors
 from raftd.jobs.state import Queue
 from raftd.lab.sim.mutants.focus import SESSION_WORK, Focus
 from raftd.lab.sim.mutants.registry import mutant
@@ -101,6 +102,11 @@ def _follow_up_treated_as_a_producer(original: Any) -> Any:
 
 @mutant("full tube has no allowance", allowances, "fits_allowance")
 def _full_tube_has_no_allowance(original: Any) -> Any:
+    return lambda *arguments: False
+
+
+@mutant("full tubes wait for each other", successors, "_closes_cycle")
+def _full_tubes_wait_for_each_other(original: Any) -> Any:
     return lambda *arguments: False
 
 

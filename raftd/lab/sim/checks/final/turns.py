@@ -84,6 +84,7 @@ def check_turns(original: StateMachine, seed: int) -> None:
     if original.level >= TURNS_LEVEL:
         random = Random(f"turns {seed}")
         _check_pipeline(Application(original), _LIMITS[seed % len(_LIMITS)], random)
+        _check_cycle(Application(original), random)
         _check_shared_time(Application(original), random, is_listed=False)
         _check_shared_time(Application(original), random, is_listed=True)
         _check_less_urgent_retry(Application(original), random)
@@ -134,6 +135,22 @@ def _check_pipeline(application: Application, limit: str, random: Random) -> Non
         key, successor = (job.id, job.token), o.NewJob(pri, 0, 60_000, bytes(_GROWTH_BYTES))
         step = o.DeleteAndPut(key, [o.Put(target, [successor], headers=_PADDING)])
         worker.finish(o.Delete([key]) if is_second else step, o.Fail([key], error="no room"))
+
+
+def _check_cycle(application: Application, random: Random) -> None:
+    """Check that full tubes drain if the jobs of each have their only successors in the next."""
+    tubes = ["first", "second", "third"][: random.randint(2, 3)]
+    application.perform(o.SetPolicies([PolicyChange(tube, Policy(max_jobs=2)) for tube in tubes]))
+    for tube in tubes:
+        application.put(tube, jobs=2)
+    for tube, target in 4 * list(zip(tubes, [*tubes[1:], tubes[0]], strict=True)):
+        for job in application.perform(o.Reserve([tube])).jobs:
+            key, successor = (job.id, job.token), o.NewJob(0, 0, 60_000, b"")
+            step = o.DeleteAndPut(key, [o.Put(target, [successor])])
+            if not job.body or type(application.perform(step)) is not r.InsertedMany:
+                application.perform(o.Release([key]) if job.body else o.Delete([key]))
+    is_stuck = all(application.machine.tube(tube).bytes for tube in tubes)
+    require(not is_stuck, "I53", "full tubes wait for each other")
 
 
 def _check_shared_time(application: Application, random: Random, is_listed: bool) -> None:
