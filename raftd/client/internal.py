@@ -12,13 +12,14 @@ A subclass of a job can also override `_call` and `_sleep`, through which the jo
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
 
+from raftd.client.blocking import Jobs
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.base import Call, T, T_co
 from raftd.client.core.core import Core
@@ -32,7 +33,7 @@ from raftd.schema.operations import Operation
 from raftd.schema.search import Search
 
 if TYPE_CHECKING:
-    from raftd.client import AsyncClient, Client, Jobs
+    from raftd.client import AsyncClient, Client
 
 #: A value that differs for all sessions of all clients, even if a restored cluster reuses a number.
 SessionKey = tuple[bytes, int]
@@ -165,6 +166,28 @@ def find_client(job: JobHandle[ClientT]) -> ClientT:
 def find_reservation(job: JobHandle[Driver]) -> Reservation:
     """Return the core's record of a job. Only a worker changes it, to manage its own slots."""
     return job._reservation
+
+
+def watch(
+    client: Client,
+    tubes: Iterable[str],
+    on_arrival: Callable[[], None] = lambda: None,
+    replaced: Jobs | None = None,
+) -> Jobs:
+    """Subscribe without credit, in the listed order. A watched tube does not expire.
+
+    Keep a reference to the result. The subscription `replaced` ends in the same write.
+    """
+    subscription = Subscription(job_calls.check_subscription([*tubes], 1).tubes, 0, on_arrival)
+    subscription.takes_turns = False
+
+    def send(core: Core, now_s: float) -> None:
+        if replaced is not None:
+            core.unsubscribe(replaced._subscription, now_s)
+        core.subscribe(subscription, now_s)
+
+    run_in_core(client, send)
+    return Jobs(client, subscription)
 
 
 def find_subscription(jobs: Jobs) -> Subscription:

@@ -59,10 +59,8 @@ from raftd.client.brokers.support import (
 )
 from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.base import Call
-from raftd.client.calls.jobs import check_subscription
 from raftd.client.calls.rights import ReadRights
 from raftd.client.core.core import Core
-from raftd.client.core.reservations import Subscription
 from raftd.client.internal import SessionKey
 from raftd.kombu.batch import PublishBatch
 from raftd.kombu.bindings import read_bindings, warn_of_hidden_bindings
@@ -350,22 +348,13 @@ class Channel(virtual.Channel):
         """Replace the subscription with one that has no credit until `_update_prefetch`.
 
         A queue without a watcher can expire, or be deleted as unused. The channel therefore stays
-        subscribed even if it has no room for a message, and sends both operations in one write.
+        subscribed even if it has no room for a message.
         """
         client = self._client  # after a fork, this resets the channel
         queues = {self.find_tube(queue): queue for queue in self._active_queues}
-        subscription = Subscription(check_subscription([*queues], 1).tubes, 0, self._transport.wake)
-        subscription.takes_turns = False
-        previous, self._jobs = self._jobs, Jobs(client, subscription)
+        self._jobs = internal.watch(client, queues, self._transport.wake, self._jobs)
         self._subscribed, self._subscribed_prefetch = queues, 0
         self._earlier = set(self._unfinished)
-
-        def send(core: Core, now_s: float) -> None:
-            if previous is not None:
-                core.unsubscribe(internal.find_subscription(previous), now_s)
-            core.subscribe(subscription, now_s)
-
-        internal.run_in_core(client, send)
         self._transport.wake()
         return self._jobs
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.testing.local_cluster import wait_for
 from raftd.work.reserving.burst import Burst
 from tests.work.harness import are_deleted
 
@@ -103,3 +104,16 @@ def test_burst_keeps_the_order_if_its_running_job_ends_during_a_delivery(queue, 
     burst = Burst(queue, [workers.tube])
     burst._has_running_jobs = iter([True, False]).__next__
     assert burst.reserve().id == first
+
+
+@pytest.mark.parametrize("flags", [["--burst"], ["--max-jobs", "1"]])
+def test_busy_worker_keeps_its_other_tubes_from_expiring(queue, workers, flags):
+    other, unwatched = f"{workers.tube}.other", f"{workers.tube}.unwatched"
+    queue.put(workers.tube, "wait a")
+    workers.start("tasks:work", "--tube", other, *flags)
+    workers.wait_for("begun wait a")
+    queue.set_policy(other, {"expires_s": 1})
+    queue.set_policy(unwatched, {"expires_s": 1.5})
+    wait_for(lambda: queue.stats(unwatched) is None)
+    assert queue.stats(other).watching == 1
+    workers.note("go a")

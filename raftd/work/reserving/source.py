@@ -41,6 +41,8 @@ class JobSource:
         self._on_change: Callable[[], object] = lambda: None
         self._prefetcher: Prefetcher | None = None
         self._burst_lock = threading.Lock()
+        #: Keeps the tubes from expiring while the process has jobs but no other subscription.
+        self._watch = internal.watch(client, options.tubes) if options.is_burst else None
         self._jobs: Burst | Jobs
         if options.is_burst:
             self._jobs = Burst(
@@ -106,6 +108,7 @@ class JobSource:
     def _retire(self, reason: str) -> None:
         if not self._heartbeat.is_retiring:
             self._heartbeat.retire()
+            self._watch = self._watch or internal.watch(self._client, self._options.tubes)
             log.info("this process has %s; it exits when its running jobs have finished", reason)
         self.stop()
 
