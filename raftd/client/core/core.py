@@ -19,6 +19,7 @@ from random import Random
 
 from raftd.client.core.connection import Link
 from raftd.client.core.pending_requests import Done, ignore
+from raftd.client.core.reservations import Reservation
 from raftd.client.core.subscriptions import Subscriptions
 from raftd.client.errors import Unreachable
 from raftd.client.retry import Retry
@@ -111,9 +112,7 @@ class Core(Subscriptions):
 
     def tick(self, now_s: float) -> bool:
         if self.is_attached:
-            self._touch(
-                [key for key, held in self.reservations.items() if held.touch_s <= now_s], now_s
-            )
+            self._touch_due_jobs(now_s)
             self._send_progress(now_s)
             for subscription in list(self._subscriptions.values()):
                 self._discard_expired(subscription, now_s)
@@ -127,6 +126,24 @@ class Core(Subscriptions):
             self._is_outage_reported = True
             self.on_outage(f"no node is reachable; retrying: {self.last_error}")
         return super().tick(now_s)
+
+    def _touch_due_jobs(self, now_s: float) -> None:
+        due = [key for key, held in self.reservations.items() if held.touch_s <= now_s]
+        self._touch(due, now_s)
+
+    def finish(
+        self,
+        reservation: Reservation,
+        operation: operations.Operation,
+        now_s: float,
+        deadline_s: float,
+        done: Done,
+    ) -> None:
+        # An outcome must not overtake earlier calls, and its job is not touched while it waits.
+        if self._unsent and reservation.touch_s <= now_s and self.is_attached:
+            self._touch_due_jobs(now_s)
+            self._send_touches(now_s)
+        super().finish(reservation, operation, now_s, deadline_s, done)
 
     def _waits_for_jobs(self) -> bool:
         if self._subscriptions or self._unsent_subscriptions or self._waiting:

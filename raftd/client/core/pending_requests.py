@@ -62,6 +62,8 @@ _R = TypeVar("_R")
 
 #: Maximum number of requests in flight. It is below the nodes' limit of 128.
 _MAX_IN_FLIGHT = 96
+#: Automatic touches can exceed that maximum, up to this number.
+_MAX_IN_FLIGHT_WITH_TOUCHES = 112
 #: Seconds between checks for timeouts and for reservations that need renewal.
 _TICK_S = 0.05
 #: Seconds during which the client continues to resend an operation that has timed out.
@@ -105,6 +107,8 @@ class _PendingOperation(msgspec.Struct, eq=False):
     order: int  # increases with each call
     #: The operation to send instead if the cluster does not support `operation`.
     fallback: operations.Operation | None = None
+    #: Whether a caller has submitted the operation. Otherwise, the core has created it.
+    is_submitted: bool = False
     id: int = 0  # assigned when the operation is sent
     was_sent: bool = False
     #: Whether the operation may have been applied in a session that has ended.
@@ -475,6 +479,7 @@ class Requests(ABC):
             self._link.problem = "the node does not answer waits; it may have no quorum"
             return False
         self._send(now_s)
+        self._send_touches(now_s)
         return self._link.tick(now_s)
 
     def _expire(self, now_s: float) -> Iterator[tuple[Done, object]]:
@@ -528,8 +533,8 @@ class Requests(ABC):
             done(Unreachable("the client is closed"))
             return
         self._enqueue(operation, done, deadline_s)
-        if fallback is not None:
-            self._unsent[-1].fallback = fallback
+        pending = self._unsent[-1]
+        pending.fallback, pending.is_submitted = fallback, True
         self._send(now_s)
 
     def read(
@@ -653,6 +658,14 @@ class Requests(ABC):
             self._unsent.extendleft(reversed(postponed))
         for done, refusal in rejected:
             done(refusal)
+
+    def _send_touches(self, now_s: float) -> None:
+        """Send the automatic touches ahead of the operations that `_send` has held back."""
+        for pending in list(self._unsent) if self.is_attached else ():
+            is_automatic = type(pending.operation) is operations.Touch and not pending.is_submitted
+            if is_automatic and len(self._in_flight) < _MAX_IN_FLIGHT_WITH_TOUCHES:
+                self._unsent.remove(pending)
+                self._write(pending, now_s)
 
     def _send_waits(self, now_s: float) -> None:
         if self._level < KEPT_DATA_LEVEL:

@@ -11,12 +11,14 @@ from types import SimpleNamespace
 import pytest
 
 from raftd.client import AsyncClient, Client
+from raftd.client.calls.jobs import flush
 from raftd.client.drivers import base
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.server.native.operations import DRAINING
 from raftd.testing.local_cluster import LocalCluster
 from raftd.wire import client as w
-from tests.client.core.harness import PUT, Peer
+from tests.client.core.harness import PUT, Peer, Subscriber, job
 from tests.client.harness import url
 from tests.client.variants import VARIANTS
 
@@ -87,6 +89,25 @@ def test_operation_needs_no_check(seconds, operation):
     peer = stall(seconds)
     peer.submit(operation)
     assert [request.what for request in peer.sent()] == [operation]
+
+
+@pytest.mark.parametrize("obstacle", ["check", "drain", "backlog"])
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_only_automatic_touches_overtake_a_put_that_is_held_back(obstacle, is_finished):
+    peer = Subscriber(job(1, ttr_ms=8_000))
+    held = peer.take()
+    peer.now_s += 5 if obstacle == "check" else 3
+    for _ in range(100 if obstacle == "backlog" else 1):
+        peer.submit(PUT)
+    sent = peer.sent()
+    if obstacle == "drain":
+        peer.reply(sent[0].id, DRAINING)
+    peer.submit(flush().operation)
+    if is_finished:
+        peer.core.finish(held, operations.Delete([held.key]), peer.now_s, 60, peer.results.append)
+    else:
+        assert peer.later(0)
+    assert peer.operations() == [operations.Touch([held.key])]
 
 
 def test_unanswered_check_ends_the_connection():
