@@ -161,7 +161,7 @@ class SimAsyncClient(AsyncClient):
             listener = self._world.listeners.client(self._world.node)
             self.write = self._world.connect(listener, partial(self._data_received, self))
             self.abort, self.fileno = listener.hang_up, lambda: -1
-            self._connection_made(self)
+            self._connection_made(None, self)
 
 
 class SimLoop(asyncio.SelectorEventLoop):

@@ -5,7 +5,7 @@ A driver (`client/drivers`) does the I/O:
 | method | the driver |
 |---|---|
 | `wants_connection` | connects to `nodes.current`, at `nodes.choose_ip`, if this returns true |
-| `connected`, `received`, `lost` | reports connection events |
+| `connecting`, `connected`, `received`, `lost` | reports connection events |
 | `machine_resumed` | reports a pause that its clock does not show |
 | `output` | sends the returned bytes, after each call |
 | `tick` | calls this no later than `next_tick()` |
@@ -92,11 +92,6 @@ class Core(Subscriptions):
             self._subscriptions.pop(id).fail(reply)  # the permission was revoked
 
     @property
-    def has_tried_all(self) -> bool:
-        """Whether the most recent connection attempt to each known node has failed."""
-        return self._link.has_tried_all
-
-    @property
     def _has_timers(self) -> bool:
         return (
             bool(self.reservations)
@@ -121,7 +116,7 @@ class Core(Subscriptions):
                     self._suspend_now(subscription, now_s)
                 elif subscription.unsent_credit > 0:  # do not wait for further jobs to finish
                     self._send_credit(subscription)
-        elif self.has_tried_all and not self._is_outage_reported and self._waits_for_jobs():
+        elif self._link.has_tried_all and not self._is_outage_reported and self._waits_for_jobs():
             # Other calls raise an error after their timeout, but a worker would wait silently.
             self._is_outage_reported = True
             self.on_outage(f"no node is reachable; retrying: {self.last_error}")

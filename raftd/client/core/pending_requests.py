@@ -255,8 +255,12 @@ class Requests(ABC):
     def wants_connection(self, now_s: float) -> bool:
         return not self.is_closed and self._link.wants_connection(now_s)
 
+    def connecting(self, now_s: float) -> None:
+        """Start the timeout of a connection attempt, which ends with `connected` or `lost`."""
+        self._link.connecting(now_s)
+
     def connected(self, now_s: float, credentials: Credentials = NO_CREDENTIALS) -> None:
-        """Start the handshake on a new connection, authenticating with `credentials`."""
+        """Send the hello on a new connection, after its TLS handshake."""
         hello = w.SessionHello(
             self._cluster, self.token, self.name, *credentials, FEATURE_LEVEL, self.silence_ms
         )

@@ -7,15 +7,10 @@ from abc import abstractmethod
 from math import inf
 from typing import Protocol
 
-from raftd.client.core.connection import Countdown
 from raftd.client.drivers.base import Driver
 from raftd.client.drivers.resolver import LOOKUP_POLL_S
 from raftd.common.addresses import format_address
 
-CONNECT_TIMEOUT_S = 2.0
-#: The timeout at a learned address while others are untried. DNS can still have the address of a
-#: pod that has just been replaced, where nothing replies.
-_HURRIED_TIMEOUT_S = 0.5
 #: Minimum time in seconds until the next tick, so that the event loop can process I/O.
 _MIN_TICK_S = 0.001
 
@@ -37,7 +32,6 @@ class LoopDriver(Driver):
 
     _stream: Stream | None = None
     _connecting: Cancellable | None = None
-    _connect_timeout: Countdown
     _timer: Cancellable | None = None
     _timer_s = -inf  # time at which the timer fires; -inf until the driver starts
 
@@ -59,14 +53,12 @@ class LoopDriver(Driver):
         self._end_abandoned()
         if not self.core.tick(self._now_s):
             self._drop("")
-        if self._connecting is not None and self._connect_timeout.has_expired(self._now_s):
-            self._connecting.cancel()
-        if self._connecting is None and self.core.wants_connection(self._now_s):
+        if self.core.wants_connection(self._now_s):
             self._start_connecting()
         self._flush()
 
     def _start_connecting(self) -> None:
-        host, port, learned_ip = self.core.nodes.current
+        host, port, _ = self.core.nodes.current
         try:
             ip = self.core.nodes.choose_ip(self._now_s)
         except OSError as error:
@@ -75,15 +67,13 @@ class LoopDriver(Driver):
         if ip is None:
             self._tick_at(self._now_s + LOOKUP_POLL_S)
         else:
-            is_hurried = learned_ip and not self.core.has_tried_all
-            timeout_s = _HURRIED_TIMEOUT_S if is_hurried else CONNECT_TIMEOUT_S
-            self._connect_timeout = Countdown(self._now_s, timeout_s)
+            self.core.connecting(self._now_s)
             self._connecting = self._connect(host, port, ip)
 
-    def _connect_failed(self, reason: str) -> None:
-        if self._connect_timeout.has_expired(self._now_s):
-            reason = "timed out"
-        self._drop(f"{format_address(*self.core.address)}: {reason}")
+    def _connect_failed(self, attempt: Cancellable, reason: str) -> None:
+        if attempt is self._connecting:
+            self._connecting = None
+            self._drop(f"{format_address(*self.core.address)}: {reason}")
 
     def _flush(self) -> None:
         """Send the core's pending output, and reschedule the timer if a tick is due earlier."""
@@ -104,7 +94,9 @@ class LoopDriver(Driver):
     def _fileno(self) -> int:
         return self._stream.fileno() if self._stream is not None else -1
 
-    def _connection_made(self, stream: Stream) -> None:
+    def _connection_made(self, attempt: Cancellable, stream: Stream) -> None:
+        if attempt is not self._connecting:
+            return  # it has been cancelled, which closes the stream
         self._stream, self._connecting = stream, None
         self.core.connected(self._now_s, self._credentials.read())
         self._flush()
@@ -122,7 +114,10 @@ class LoopDriver(Driver):
 
     def _drop(self, reason: str) -> None:
         """Disconnect or stop connecting. `reason` is "" if the core detected the problem."""
-        stream, self._stream, self._connecting = self._stream, None, None
+        stream, attempt = self._stream, self._connecting
+        self._stream = self._connecting = None
+        if attempt is not None:
+            attempt.cancel()
         if stream is not None:
             stream.abort()
         self.core.lost(self._now_s, reason)
@@ -130,8 +125,7 @@ class LoopDriver(Driver):
 
     def _stop(self) -> None:
         self.core.abandon()
-        for pending in (self._timer, self._connecting):
-            if pending is not None:
-                pending.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         self._timer = None
         self._drop("the client is closed")

@@ -388,7 +388,7 @@ class ThreadDriver(Driver):
     def _write(self) -> None:
         """Send as much output as the socket accepts. Raises OSError."""
         self._unsent += self.core.output()
-        if self._unsent and self._socket is not None and not self._is_connecting:
+        if self._unsent and self._socket is not None:
             with suppress(BlockingIOError):
                 self._unsent = self._unsent[self._socket.send(self._unsent) :]
 
@@ -466,7 +466,7 @@ class ThreadDriver(Driver):
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with suppress(BlockingIOError):
                 self._socket.connect(address)
-            self.core.connected(self._now_s, self._credentials.read())
+            self.core.connecting(self._now_s)
         except (OSError, UnicodeError) as error:
             self._drop(f"{format_address(host, port)}: {describe_connection_error(error)}")
         return True
@@ -494,6 +494,7 @@ class ThreadDriver(Driver):
                 return
             if self._is_connecting:
                 return
+            self.core.connected(self._now_s, self._credentials.read())
         if events & READ:
             try:
                 data = self._socket.recv(_RECV_BYTES)

@@ -13,10 +13,12 @@ from typing import Any, NoReturn, ParamSpec
 from twisted.application.service import Service
 from twisted.internet.address import IPv4Address, IPv6Address
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IHandshakeListener
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.internet.task import deferLater
 from twisted.python import runtime
 from twisted.python.failure import Failure
+from zope.interface import implementer
 
 from raftd.client.calls.base import Call, T
 from raftd.client.core.node_choice import PendingName
@@ -249,7 +251,7 @@ class TwistedDriver(LoopDriver, Service):
         except ValueError as error:
             self._drop(str(error))
             return None
-        attempt.cancel = self._reactor.connectTCP(ip, port, factory, timeout=None).stopConnecting
+        attempt.cancel = self._reactor.connectTCP(ip, port, factory, timeout=None).disconnect
         return attempt
 
 
@@ -333,23 +335,31 @@ class _ResolutionReceiver:
             start_lookup(self._lookup)
 
 
+@implementer(IHandshakeListener)
 class _Connection(Protocol):
     transport: Any
 
-    def __init__(self, driver: TwistedDriver) -> None:
+    def __init__(self, driver: TwistedDriver, attempt: Cancellable) -> None:
         self._driver = driver
+        self._attempt = attempt
 
     def connectionMade(self) -> None:
         self.transport.setTcpNoDelay(True)
         self.write, self.abort = self.transport.write, self.transport.abortConnection
         self.fileno = self.transport.fileno
-        self._driver._connection_made(self)
+        if self._driver._tls is None:
+            self.handshakeCompleted()
+
+    def handshakeCompleted(self) -> None:
+        self._driver._connection_made(self._attempt, self)
 
     def dataReceived(self, data: bytes) -> None:
         self._driver._data_received(self, data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self._driver._connection_lost(self, _describe_failure(reason))
+        problem = _describe_failure(reason)
+        self._driver._connect_failed(self._attempt, problem)  # during the TLS handshake
+        self._driver._connection_lost(self, problem)
 
 
 class _ConnectionAttempt(ClientFactory):
@@ -362,7 +372,7 @@ class _ConnectionAttempt(ClientFactory):
         self._driver = driver
 
     def buildProtocol(self, addr: object) -> _Connection:
-        return _Connection(self._driver)
+        return _Connection(self._driver, self)
 
     def clientConnectionFailed(self, connector: object, reason: Failure) -> None:
-        self._driver._connect_failed(reason.getErrorMessage())
+        self._driver._connect_failed(self, reason.getErrorMessage())

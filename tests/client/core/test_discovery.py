@@ -10,7 +10,9 @@ from random import Random
 
 import pytest
 
+from raftd.client.core import connection
 from raftd.client.core.core import Core
+from raftd.client.credentials import NO_CREDENTIALS
 from raftd.client.retry import Retry
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import replies as r
@@ -85,14 +87,26 @@ def test_failed_login_at_a_learned_address_does_not_fail_calls(failing_over):
     assert results == []
 
 
+def test_password_does_not_keep_a_session_at_one_silent_node(failing_over):
+    core, _ = failing_over
+    waits_s = []
+    for start_s in (10, 20, 30):
+        assert core.wants_connection(start_s)
+        core.connected(start_s, NO_CREDENTIALS._replace(user="ann", password="secret"))
+        ticks = next(tick for tick in range(99) if not core.tick(start_s + tick / 10))
+        waits_s.append(round(ticks / 10))
+        core.lost(start_s + 6, "")
+    assert waits_s == [2, 2, 5]
+
+
 def serve_once(server, node, fails):
     """Serve one connection. A node that `fails` stops when it receives the second put."""
-    with suppress(OSError), server.accept()[0] as connection:
-        while data := connection.recv(4096):
+    with suppress(OSError), server.accept()[0] as accepted:
+        while data := accepted.recv(4096):
             if b"second" in data and fails:
                 server.close()
                 return
-            connection.sendall(node.answer(data))
+            accepted.sendall(node.answer(data))
 
 
 @pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
@@ -127,7 +141,8 @@ def test_slow_and_unknown_names_do_not_delay_failover(make, monkeypatch):
 
 @pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
 def test_client_does_not_wait_long_at_the_address_of_a_replaced_pod(monkeypatch, make):
-    monkeypatch.setattr("raftd.client.drivers.loop.CONNECT_TIMEOUT_S", 600)
+    monkeypatch.setattr(connection, "_CONNECT_TIMEOUT_S", 600)
+    monkeypatch.setattr(connection, "_HELLO_TIMEOUT_S", 600)
     with ExitStack() as stack:
         first, silent, last = (
             stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0)) for _ in range(3)

@@ -44,6 +44,22 @@ def test_calls_time_out_while_the_hello_has_no_reply(make, monkeypatch):
                 time.sleep(0.2)
 
 
+@pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
+def test_tls_handshake_counts_toward_the_timeout_of_the_connection(make, monkeypatch):
+    monkeypatch.setattr(connection, "_HELLO_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(connection, "_CONNECT_TIMEOUT_S", 0.2)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        address = f"127.0.0.1:{frozen.getsockname()[1]}"
+        with closing(make(f"raftds://{address}")) as queue:
+            with pytest.raises(Unreachable):
+                queue.connect(0)
+            wait_for(lambda: queue.last_error == f"{address}: timed out", 5)
+            with frozen.accept()[0] as abandoned:
+                abandoned.settimeout(5)
+                while abandoned.recv(4096):  # until the client has closed it
+                    pass
+
+
 @pytest.mark.parametrize("name", ["Client", "AsyncClient"])
 def test_name_resolution_error_is_reported(name, monkeypatch):
     error = socket.gaierror(socket.EAI_NONAME, "Name or service not known")

@@ -14,7 +14,6 @@ from twisted.internet.epollreactor import EPollReactor
 from raftd.client import Unreachable
 from raftd.client.admin_connection import AdminConnection, connect_to_any
 from raftd.client.core import connection, node_choice
-from raftd.client.drivers import loop
 from raftd.errors import NodeNotListening, NodeNotResponding
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.variants import VARIANTS
@@ -69,7 +68,7 @@ def resolver(monkeypatch):
 @pytest.mark.parametrize("first", [REFUSING, FROZEN, SILENT])
 def test_client_gets_past_the_first_address(port, resolver, monkeypatch, make, first):
     monkeypatch.setattr(connection, "_HELLO_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(loop, "CONNECT_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(connection, "_CONNECT_TIMEOUT_S", 0.3)
     resolver.ips = [first, HEALTHY]
     with closing(make(f"raftd://{NAME}:{port}", timeout=10)) as queue:
         assert queue.put("addresses", "a")
@@ -126,7 +125,7 @@ def test_command_gives_up_in_time_and_does_not_repeat_a_permanent_failure(port, 
 @every_client
 def test_lookup_can_take_longer_than_an_attempt(port, resolver, monkeypatch, make):
     monkeypatch.setattr(node_choice, "_FIRST_LOOKUP_WAIT_S", 0.2)
-    monkeypatch.setattr(loop, "CONNECT_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(connection, "_CONNECT_TIMEOUT_S", 0.2)
     resolver.delay_s = 0.4
     with closing(make(f"raftd://{NAME}:{port}", timeout=10)) as queue:
         assert queue.put("addresses", "a")

@@ -63,7 +63,7 @@ def test_timers_continue_after_the_clock_is_set_back(reactor, queue):
     reactor.posted.get(timeout=10)()
     for _ in range(21):
         reactor.elapse(0.1)
-    assert reactor.connectors[0].stoppedConnecting
+    assert reactor.connectors[0]._disconnected
     assert errors == [Unreachable]
 
 
