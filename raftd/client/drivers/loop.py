@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 import os
+import threading
+import time
 from abc import abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Protocol
 
@@ -13,6 +18,8 @@ from raftd.common.addresses import format_address
 
 #: Minimum time in seconds until the next tick, so that the event loop can process I/O.
 _MIN_TICK_S = 0.001
+#: Seconds between the checks whether a tick is overdue.
+_WATCH_S = 0.2
 
 
 class Cancellable(Protocol):
@@ -34,10 +41,20 @@ class LoopDriver(Driver):
     _connecting: Cancellable | None = None
     _timer: Cancellable | None = None
     _timer_s = -inf  # time at which the timer fires; -inf until the driver starts
+    _is_watched = False  # whether a thread runs `_watch_timer`
 
     @abstractmethod
     def _schedule_tick(self, delay_s: float) -> Cancellable | None:
         """Call `_tick` after a delay. Return None if the event loop is closed."""
+
+    @abstractmethod
+    def _call_from_thread(self, call: Callable[[], None]) -> None:
+        """Run `call` in the event loop. Raises RuntimeError if the loop is closed."""
+
+    @property
+    @abstractmethod
+    def _needs_watcher(self) -> bool:
+        """Whether the event loop's timer alone can be too late."""
 
     @abstractmethod
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
@@ -49,6 +66,7 @@ class LoopDriver(Driver):
     def _tick(self) -> None:
         if os.getpid() != self._pid:
             self._adopt()
+            self._is_watched = False  # the thread has not survived the fork
         self._timer, self._timer_s = None, inf
         self._end_abandoned()
         if not self.core.tick(self._now_s):
@@ -83,6 +101,25 @@ class LoopDriver(Driver):
         tick_s = max(self.core.next_tick(), self._now_s + _MIN_TICK_S)
         if tick_s < self._timer_s:
             self._tick_at(tick_s)
+        if not self._is_watched and self._timer is not None and self._needs_watcher:
+            with suppress(RuntimeError):  # too many threads; the next call tries again
+                threading.Thread(target=self._watch_timer, name="raftd timer", daemon=True).start()
+                self._is_watched = True
+
+    def _watch_timer(self) -> None:
+        """Post each overdue tick to the event loop, from another thread."""
+        posted = None
+        with suppress(RuntimeError):  # the loop is closed
+            while not self.core.is_closed:
+                time.sleep(_WATCH_S)  # no event reports a blocked loop or a step of the clock
+                timer = self._timer
+                if timer is not None and timer is not posted and self._now_s > self._timer_s:
+                    self._call_from_thread(partial(self._timer_missed, posted := timer))
+
+    def _timer_missed(self, timer: Cancellable) -> None:
+        if timer is self._timer:
+            timer.cancel()
+            self._tick()
 
     def _tick_at(self, tick_s: float) -> None:
         if not self.core.is_closed:

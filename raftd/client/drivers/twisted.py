@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import suppress
 from functools import wraps
 from typing import Any, NoReturn, ParamSpec
 
 from twisted.application.service import Service
 from twisted.internet.address import IPv4Address, IPv6Address
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.interfaces import IHandshakeListener
+from twisted.internet.interfaces import IHandshakeListener, IWriteDescriptor
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.internet.task import deferLater
 from twisted.python import runtime
@@ -32,9 +30,6 @@ from raftd.client.tls import TlsFiles, to_server_name
 from raftd.common.textfile import read_bytes
 
 P = ParamSpec("P")
-
-#: Seconds between checks of the wall clock, and the smallest step back that needs a new timer.
-_CLOCK_CHECK_S = 0.2
 
 
 def as_deferred(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Deferred[T]]:
@@ -96,8 +91,6 @@ class TwistedSubscription(Subscription):
 class TwistedDriver(LoopDriver, Service):
     """An I/O driver that connects when the service starts."""
 
-    _clock_watcher: threading.Thread | None = None
-
     def __init__(
         self,
         url: str | None = None,
@@ -120,7 +113,7 @@ class TwistedDriver(LoopDriver, Service):
         if reactor is None:
             from twisted.internet import reactor  # imported late, as this installs the reactor
         self._reactor: Any = reactor
-        self._has_wall_clock = self._reactor.seconds == runtime.seconds  # not a simulated clock
+        self._has_wall_clock: bool = self._reactor.seconds == runtime.seconds  # not simulated
         self.core.nodes.start_lookup = self._start_lookup
 
     def _check_tls(self, files: TlsFiles) -> None:
@@ -210,27 +203,20 @@ class TwistedDriver(LoopDriver, Service):
         return time.monotonic() if self._has_wall_clock else float(self._reactor.seconds())
 
     def _schedule_tick(self, delay_s: float) -> Cancellable:
-        # Check for each timer, because the thread does not survive a fork, as in twistd.
-        if self._has_wall_clock and not (self._clock_watcher and self._clock_watcher.is_alive()):
-            self._clock_watcher = threading.Thread(
-                target=self._watch_clock, args=(self._offset_s,), name="raftd clock", daemon=True
-            )
-            with suppress(RuntimeError):  # too many threads; the next timer tries again
-                self._clock_watcher.start()
         timer: Cancellable = self._reactor.callLater(delay_s, self._tick)
         return timer
 
-    @property
-    def _offset_s(self) -> float:
-        return float(self._reactor.seconds()) - self._now_s
+    def _call_from_thread(self, call: Callable[[], None]) -> None:
+        self._reactor.callFromThread(call)
 
-    def _watch_clock(self, offset_s: float) -> None:
-        """Wake the reactor if the wall clock is set back, which delays all of its timers."""
-        while not self.core.is_closed:
-            time.sleep(_CLOCK_CHECK_S)  # no portable event reports a step of the clock
-            previous_s, offset_s = offset_s, self._offset_s
-            if offset_s < previous_s - _CLOCK_CHECK_S:
-                self._reactor.callFromThread(lambda: self._tick_at(self._now_s))
+    @property
+    def _needs_watcher(self) -> bool:
+        return self._has_wall_clock  # setting it back delays all timers of the reactor
+
+    def _tick(self) -> None:
+        super()._tick()
+        if isinstance(self._stream, _Connection):
+            self._stream.send_now()
 
     def _start_lookup(self, lookup: PendingName) -> None:
         """Use the resolver that the program has installed, if any.
@@ -265,7 +251,7 @@ def build_tls_wrapper(
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
     from cryptography.x509 import load_pem_x509_certificates
     from twisted.internet import ssl as typed
-    from twisted.protocols.tls import TLSMemoryBIOFactory
+    from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 
     ssl: Any = typed
     try:
@@ -298,7 +284,9 @@ def build_tls_wrapper(
             raise ValueError(
                 f"cannot set up TLS for {files.certificate or host}: {error}"
             ) from None
-        return TLSMemoryBIOFactory(options, True, factory, clock=reactor)
+        wrapper = TLSMemoryBIOFactory(options, True, factory, clock=reactor)
+        wrapper.protocol = TLSMemoryBIOProtocol  # the default delays writes by an iteration
+        return wrapper
 
     return wrap_factory
 
@@ -352,6 +340,11 @@ class _Connection(Protocol):
 
     def handshakeCompleted(self) -> None:
         self._driver._connection_made(self._attempt, self)
+
+    def send_now(self) -> None:
+        """Send the buffered data. The reactor would first run the other calls, which can block."""
+        if IWriteDescriptor.providedBy(self.transport) and self.transport.doWrite():
+            self.transport.startWriting()  # so that the reactor finds the error too
 
     def dataReceived(self, data: bytes) -> None:
         self._driver._data_received(self, data)

@@ -37,7 +37,7 @@ class WallClockReactor(MemoryReactorClock):
 def reactor(monkeypatch):
     reactor = WallClockReactor()
     monkeypatch.setattr(runtime, "seconds", reactor.seconds)
-    clock = SimpleNamespace(monotonic=lambda: reactor.monotonic_s, sleep=twisted.time.sleep)
+    clock = SimpleNamespace(monotonic=lambda: reactor.monotonic_s)
     monkeypatch.setattr(twisted, "time", clock)
     return reactor
 
@@ -60,6 +60,7 @@ def start_put(queue):
 def test_timers_continue_after_the_clock_is_set_back(reactor, queue):
     errors = start_put(queue)
     reactor.advance(-3600)
+    reactor.elapse(0.1)
     reactor.posted.get(timeout=10)()
     for _ in range(21):
         reactor.elapse(0.1)
