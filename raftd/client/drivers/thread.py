@@ -80,6 +80,8 @@ class ThreadDriver(Driver):
 
     #: A class attribute, because another thread can fork before the constructor has finished.
     _socket: socket.socket | SecureSocket | None = None
+    #: Whether the I/O thread is a greenlet, which cannot wake a caller in another native thread.
+    _is_greenlet = False
 
     def _start(self) -> None:
         # gevent can patch these classes after this module is imported. The queues must be of the
@@ -99,7 +101,8 @@ class ThreadDriver(Driver):
         self._thread.start()
         _open.add(self)
         # With gevent, a signal handler can interrupt the I/O thread as well.
-        if self._thread.native_id != threading.get_native_id():
+        self._is_greenlet = self._thread.native_id == threading.get_native_id()
+        if not self._is_greenlet:
             self._mailbox.main_ident = threading.main_thread().ident
 
     @classmethod
@@ -187,6 +190,13 @@ class ThreadDriver(Driver):
         if os.getpid() != self._pid:
             raise RuntimeError("a client cannot be used after a fork; create one in each process")
 
+    def _check_can_wait(self) -> None:
+        if self._is_greenlet and self._thread.native_id != threading.get_native_id():
+            raise RuntimeError(
+                "with gevent, a client belongs to the native thread that has created it; "
+                "create another client in this thread"
+            )
+
     def _invoke(self, method: Callable[[*Arguments, float], T], *arguments: *Arguments) -> T:
         if self._mailbox.is_needed():
             return self._mailbox.call(partial(super()._invoke, method, *arguments))
@@ -210,6 +220,8 @@ class ThreadDriver(Driver):
         if self._mailbox.is_in_core or threading.current_thread() is self._thread:
             raise RuntimeError("cannot call client methods from a client callback or a finalizer")
         self._check_process()
+        if not call.is_background:
+            self._check_can_wait()
         must_post = self._mailbox.is_needed()
         if must_post and sys.is_finalizing():
             raise Unreachable(EXITING)
@@ -339,6 +351,7 @@ class ThreadDriver(Driver):
         """Wait for the next job. Return None if the subscription has ended. Raises TimeoutError."""
         deadline_s = inf if timeout_s is None else self._now_s + timeout_s
         self._check_process()
+        self._check_can_wait()
         job: _Job | None = None
         try:
             while not self.core.is_closed and not subscription.is_closed:

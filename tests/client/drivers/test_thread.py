@@ -337,6 +337,29 @@ def test_exit_does_not_wait_for_a_greenlet_of_another_thread(cluster):
     assert subprocess.check_output(command, stderr=subprocess.STDOUT, timeout=60) == b""
 
 
+#: Use a client of the main thread in a native thread of gevent.
+_GEVENT_POOL = """
+import gevent.monkey, sys
+gevent.monkey.patch_all()
+from raftd.client import Client
+
+def put():
+    try:
+        queue.put("gevent-pool", "a")
+    except RuntimeError as error:
+        return error
+
+with Client(sys.argv[1]) as queue:
+    print(gevent.get_hub().threadpool.apply(put), queue.reserve("gevent-pool", timeout=0))
+"""
+
+
+def test_call_from_another_native_thread_of_gevent_has_no_effect(cluster):
+    command = [sys.executable, "-c", _GEVENT_POOL, url(cluster)]
+    output = subprocess.check_output(command, text=True, timeout=60)
+    assert output.endswith("create another client in this thread None\n")
+
+
 def test_exit_does_not_wait_for_a_client_that_is_closing(unreachable_url, monkeypatch):
     """`raftd work` closes its client in a daemon thread, and limits the wait itself."""
     awaited, callbacks = [], []
