@@ -1,4 +1,4 @@
-"""Test clients whose node is draining."""
+"""Test clients whose node is draining, or is cut off from the other nodes."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import pytest
 
 from raftd.client import PolicyDocument
 from raftd.client.core.core import Core
+from raftd.client.core.node_choice import Target
 from raftd.client.errors import Draining
 from raftd.client.retry import Retry
 from raftd.schema import operations
@@ -131,6 +132,35 @@ def test_order_is_kept_if_the_connection_ends_between_two_rejections():
     peer.reply(peer.sent()[0].id, DRAINING)
     peer.core.lost(0, "closed")
     assert [request.what for request in peer.attach(epoch=2)] == [new_put(0), new_put(1)]
+
+
+def cut_off(world):
+    node = world.node
+    world.listeners.cluster.partition({node}, {1, 2, 3} - {node})
+    return node
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+def test_put_moves_from_a_node_that_is_cut_off(node):
+    world = World()
+    world.core.nodes.plan_move_to(Target("node", node))
+    world.listener.hang_up()
+    world.core.lost(world.now_s, "")
+    world.run(lambda: world.core.is_attached)
+    assert cut_off(world) == node
+    world.call(operations.Put("t", new_put(0).jobs, "key"))
+    assert (world.bodies, world.now_s < 10) == ([0], True)
+
+
+def test_worker_stays_at_a_node_without_a_leader_while_it_may_have_its_job(monkeypatch):
+    monkeypatch.setattr("raftd.client.core.core.MAX_PATIENCE_MS", 8_000)
+    world = World()
+    world.call(new_put(0), operations.Reserve(["t"]))
+    node = cut_off(world)
+    world.run(lambda: not world.core.is_attached)
+    assert 10 < world.now_s < 15
+    world.run(lambda: world.core.is_attached)
+    assert (world.node != node, world.core.reservations) == (True, {})
 
 
 def raftd(*arguments):
