@@ -43,8 +43,15 @@ def test_mutant_violates_its_invariant(name, invariant):
         check_drains(Queue().machine, seed=2 if "sets" in name else 0)
 
 
+@pytest.mark.parametrize(
+    ("name", "invariant"),
+    [
+        ("full tubes wait for each other", "I53"),
+        ("urgent job uses up the turn that retries owe", "I64"),
+    ],
+)
 @pytest.mark.parametrize("seed", range(2))
-def test_cycle_of_full_tubes_drains_only_with_its_allowance(seed):
+def test_mutant_of_the_order_violates_its_invariant(name, invariant, seed):
     check_turns(Queue().machine, seed)
-    with mutants.applied("full tubes wait for each other"), pytest.raises(Violation, match="I53"):
+    with mutants.applied(name), pytest.raises(Violation, match=invariant):
         check_turns(Queue().machine, seed)

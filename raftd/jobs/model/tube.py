@@ -83,7 +83,7 @@ class Tube:
     #: Log time until which all retries yield, and the most urgent priority that does.
     yield_until_ms: int = 0
     yield_pri: int = 0
-    #: Whether they yield beyond that time, because no job has been reserved since they began to.
+    #: Whether they yield beyond that time, because no other job has overtaken them yet.
     owes_turn: bool = False
     #: The next retry should have at least this priority number, because more urgent ones failed.
     next_retry_pri: int = 0

@@ -6,8 +6,8 @@ attempt. Only from the second on is it a *retry* in the sense of this module.
 
 Retries go first within their priority, by the end of their last attempt. But when a retry ends
 unfinished again, the tube's retries *yield* to all other jobs, of any priority, group and tube, for
-as long as the attempt took. They also owe one turn, because a worker can be slow to ask again.
-Neither kind can thus starve the other (I64).
+as long as the attempt took. They also owe one turn to a job that they would have preceded, because
+more urgent jobs or a slow worker can use up that time. Neither kind can starve the other (I64).
 
 A tube in which a step was postponed *gives way* to a worker's other tubes with all its jobs.
 Otherwise, the jobs that would make room might never run (I53).
@@ -111,14 +111,15 @@ def choose_job(queue: Queue, tubes: Iterable[Tube], order: Order) -> Job | None:
     best = min(jobs, key=lambda job: _rank(queue, job, order))
     # If a retry could take the turn that is owed, two failing tubes would starve a third.
     if not best.is_retry or _is_yielding(queue, best):
-        for job in jobs:
-            if _is_yielding(queue, job):
-                job.tube.owes_turn = False
-            elif order != "turns" or job.pri != best.pri:
-                # The job may have to wait for long, and must not hold back an urgent retry.
-                job.tube.owes_turn = False
-                if job.is_retry:
-                    job.tube.next_retry_pri = 0
+        best_index = jobs.index(best)
+        for index, job in enumerate(jobs):
+            tube, is_yielding = job.tube, _is_yielding(queue, job)
+            # Another job may have to wait for long, and must not hold back an urgent retry.
+            if is_yielding or order != "turns" or job.pri != best.pri:
+                if best_index > index if order == "listed" else best.pri >= tube.yield_pri:
+                    tube.owes_turn = False
+                if job.is_retry and not is_yielding:
+                    tube.next_retry_pri = 0
     return best
 
 
@@ -163,9 +164,10 @@ def make_retry(queue: Queue, job: Job, run_ms: int, is_postponed: bool) -> None:
 def job_reserved(job: Job) -> None:
     """Count the turn that `job` takes in a tube whose retries have yielded."""
     tube = job.tube
-    tube.owes_turn = False
-    if job.is_retry and job.pri >= tube.yield_pri:
-        tube.next_retry_pri = 0
+    if job.pri >= tube.yield_pri:
+        tube.owes_turn = False
+        if job.is_retry:
+            tube.next_retry_pri = 0
 
 
 def end_retries(job: Job) -> None:

@@ -148,6 +148,17 @@ def test_retries_yield_to_any_other_job(order, pri, failing_group, tube, group):
 
 
 @pytest.mark.parametrize("order", ["age", "turns", "listed"])
+@pytest.mark.parametrize("tubes", ["aaa", "abb", "aab", "abc"])
+def test_urgent_job_does_not_use_up_the_turn_that_retries_owe(order, tubes):
+    queue, (urgent, failing, healthy) = Flows(), tubes
+    queue.send(new_job(pri=1), failing)
+    work(queue, 3, {1})
+    queue.send(new_job(pri=1), healthy)
+    queue.send(new_job(pri=0), urgent)
+    assert work(queue, 3, {1}, order) == [3, 2, 1]
+
+
+@pytest.mark.parametrize("order", ["age", "turns", "listed"])
 @pytest.mark.parametrize("group", ["", "g"])
 @pytest.mark.parametrize("tubes", ["aaaa", "aaab", "abab", "abcc", "abbc"])
 def test_urgent_retries_starve_neither_a_backlog_nor_a_less_urgent_retry(order, group, tubes):

@@ -97,10 +97,17 @@ def choose(model: Model, tubes: Any, order: str = "age") -> Job | None:
         return chosen
     for job in firsts:
         if job in yielding or (order, job["pri"]) != ("turns", chosen["pri"]):
-            _update_yields(model, job, owes=False)
+            is_later = tubes.index(chosen["tube"]) > tubes.index(job["tube"])
+            if is_later if order == "listed" else _is_passed(model, job["tube"], chosen):
+                _update_yields(model, job, owes=False)
             if is_retry(job) and job not in yielding:
                 _update_yields(model, job, next=0)
     return chosen
+
+
+def _is_passed(model: Model, tube: str, job: Job) -> bool:
+    """Return whether `job` is no more urgent than the retries of `tube` that yield."""
+    return bool(job["pri"] >= find_yields(model, tube)["pri"])
 
 
 def _find_next_in_tube(model: Model, tube: str, now_ms: int) -> Job | None:
@@ -215,7 +222,8 @@ def _release_hold(model: Model, job: Job) -> None:
 
 
 def job_reserved(model: Model, job: Job) -> None:
-    _update_yields(model, job, owes=False)
+    if _is_passed(model, job["tube"], job):
+        _update_yields(model, job, owes=False)
     if not is_retry(job):
         _find_turns(model, job)["turn"] = job["token"]
     elif job["group"]:

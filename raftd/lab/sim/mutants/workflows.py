@@ -52,6 +52,11 @@ def _retries_stop_yielding_before_the_worker_asks(original: Any) -> Any:
     return lambda tube, pri, now_ms: pri >= tube.yield_pri and now_ms < tube.yield_until_ms
 
 
+@mutant("urgent job uses up the turn that retries owe", turns, "job_reserved")
+def _urgent_job_uses_up_the_turn(original: Any) -> Any:
+    return lambda job: (original(job), setattr(job.tube, "owes_turn", False))
+
+
 @mutant("urgent retry starves less urgent retries", turns, "_find_retry")
 def _urgent_retry_starves_less_urgent_retries(original: Any) -> Any:
     return lambda queue, tube, min_pri: original(queue, tube, 0)

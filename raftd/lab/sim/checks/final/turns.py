@@ -88,6 +88,7 @@ def check_turns(original: StateMachine, seed: int) -> None:
         _check_shared_time(Application(original), random, is_listed=False)
         _check_shared_time(Application(original), random, is_listed=True)
         _check_less_urgent_retry(Application(original), random)
+        _check_owed_turn(Application(original))
         _check_hold(Application(original))
         _check_repeated_close(Application(original))
 
@@ -222,6 +223,22 @@ def _check_less_urgent_retry(application: Application, random: Random) -> None:
     snooze(), snooze(), put(1), put(2)
     for _ in range(3):
         require(any(snooze() == id for _ in range(12)), "I64", "urgent retries starve another")
+
+
+def _check_owed_turn(application: Application) -> None:
+    """Check that a healthy job runs although urgent jobs take all the time that retries yield."""
+    application.put("first", jobs=2)
+    healthy = application.machine.last_id
+    for _ in range(5):
+        (job,) = application.perform(o.Reserve(["first"])).jobs
+        if job.id == healthy:
+            return
+        application.perform(o.Release([(job.id, job.token)], is_snooze=True))
+        application.perform(o.Put("first", [o.NewJob(0, 0, 60_000, b"")]))
+        (job,) = application.perform(o.Reserve(["first"])).jobs
+        application.wait(_SLOW_MS)
+        application.perform(o.Delete([(job.id, job.token)]))
+    require(False, "I64", "a failing job and urgent jobs together starve a healthy job")
 
 
 def _check_hold(application: Application) -> None:
