@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import islice
+
 from raftd.jobs.auth import permissions
 from raftd.jobs.capacity import admission
 from raftd.jobs.capacity.request_costs import Cost, Rejection
@@ -9,13 +12,15 @@ from raftd.jobs.handlers import job_operations, puts
 from raftd.jobs.levels import old_requests
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import AnySession
+from raftd.jobs.model.tube import Tube
 from raftd.jobs.policies.overflow_and_dead_letters import has_room_in_all
 from raftd.jobs.state import Queue
+from raftd.jobs.workflows import parents_and_replacements
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 
-#: The limit also ends the search if it enters a cycle that excludes the step's own tube.
-_MAX_CYCLE_TUBES = 100
+#: The most tubes, and the most parents, that the search for a cycle visits.
+_MAX_WAITS = 100
 
 
 def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r.OperationReply:
@@ -54,20 +59,31 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
 def _closes_cycle(queue: Queue, job: Job, cost: Cost) -> bool:
     """Record the full tube that a step waits for, and return whether that tube waits for the step.
 
-    Tubes that wait for each other would never make room (I53). A step that multiplies its job
-    could not end this, and would only use up the allowance.
+    Such a tube might never make room (I53). The first try is rejected nevertheless, because the
+    worker may handle that. A cycle uses up the records of the other tubes, which can be outdated.
     """
-    full = (name for name, gain in cost.growth.items() if not has_room_in_all(queue, {name: gain}))
-    name = min(full, default="")
-    jobs = cost.growth.get(name, (0, 0))[0] + (name == job.tube.name)
-    if jobs != 1 or not _can_ever_fit(queue, job, cost):
+    if not _can_ever_fit(queue, job, cost):
         return False
-    job.tube.waits_for = name
-    for _ in range(_MAX_CYCLE_TUBES):
-        if (tube := queue.tubes.get(name)) is None or tube is job.tube:
-            return tube is not None
+    full = (name for name, gain in cost.growth.items() if not has_room_in_all(queue, {name: gain}))
+    name = job.tube.waits_for = min(full, default="")
+    if not job.is_retry and job.id not in queue.tracking.without_room:
+        return False
+    own = {waiting.tube.name for waiting in islice(_list_with_ancestors(queue, job), _MAX_WAITS)}
+    others: list[Tube] = []
+    while name not in own:
+        if (tube := queue.tubes.get(name)) is None or len(others) == _MAX_WAITS:
+            return False
+        others.append(tube)
         name = tube.waits_for
-    return False
+    for tube in others:
+        tube.waits_for = ""
+    return True
+
+
+def _list_with_ancestors(queue: Queue, job: Job | None) -> Iterator[Job]:
+    while job is not None:
+        yield job
+        job = queue.jobs.get(parents_and_replacements.find_result_reader(queue, job))
 
 
 def _reject(queue: Queue, job: Job, cost: Cost, rejection: Rejection) -> Rejection:

@@ -61,14 +61,37 @@ def test_a_rejected_step_changes_nothing(tubes, options, reply):
     assert (list(queue.machine.jobs), queue.where(1)) == ([1, 2], ("mail", "reserved"))
 
 
-def test_full_tubes_that_wait_for_each_other_have_an_allowance():
-    queue, job = with_reserved_job(mail=Policy(max_jobs=1), other=Policy(max_jobs=1))
-    queue.add(tube="other")
-    (other,) = queue.request(o.Reserve(["other"])).jobs
-    assert queue.request(step(job, "other")) == r.TubeFull()
-    assert queue.request(step(other, "mail", "mail")) == r.JobTooBig()
-    assert queue.request(step(other, "mail", "audit")) == r.InsertedMany(3, 2, False)
-    assert queue.request(step(job, "other")) == r.InsertedMany(5, 1, False)
+def try_twice(queue, job, *tubes, **options):
+    assert queue.request(step(job, *tubes, **options)) == r.TubeFull()
+    queue.restarted()
+    return type(queue.request(step(job, *tubes, **options))) is r.InsertedMany
+
+
+@pytest.mark.parametrize("fan_out", [1, 2])
+def test_full_tubes_that_wait_for_each_other_have_an_allowance(fan_out):
+    queue = Flows(mail=Policy(max_jobs=2), other=Policy(max_jobs=2))
+    queue.add(count=2)
+    queue.add(tube="other", count=2)
+    first, second, other = queue.request(o.Reserve(["mail", "other"], 3)).jobs
+    assert not try_twice(queue, other, *["mail"] * fan_out, "audit")
+    assert try_twice(queue, first, "other")
+    assert not try_twice(queue, second, "other")  # the other tube may no longer wait
+
+
+def test_full_tube_has_an_allowance_for_its_own_steps():
+    queue, job = with_reserved_job(mail=Policy(max_jobs=2))
+    queue.add()
+    assert try_twice(queue, job, "mail", "mail")
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+def test_tube_that_is_full_of_parents_has_an_allowance_for_their_children(depth):
+    queue = Flows(parents=Policy(max_jobs=1))
+    parent = queue.open()
+    if depth == 2:
+        parent = queue.add(tube="between", open_ms=OPEN_MS, parent=parent)
+    queue.add(parent=parent)
+    assert try_twice(queue, queue.reserve(), "parents", parent=parent)
 
 
 def test_full_tubes_without_a_cycle_have_no_allowance():

@@ -297,18 +297,20 @@ def _is_in_cycle(model: Model, job: Job, cost: RequestCost, puts: list[PutFields
         for tube in sorted(cost.growth.keys() & model.policies.keys())
         if not policies.fits(model, tube, [], *cost.growth[tube])
     ]
-    if (
-        model.level < groups.TURNS_LEVEL
-        or not full
-        or sum(len(put.jobs) for put in puts if put.tube == full[0]) != 1
-        or not all(_fit_in_empty_tube(model, name, puts) for name in cost.growth)
-    ):
+    can_fit = all(_fit_in_empty_tube(model, name, puts) for name in cost.growth)
+    if model.level < groups.TURNS_LEVEL or not can_fit:
         return False
-    model.waits_for[job["tube"]] = full[0]
-    path = [full[0]]
-    while path[-1] in model.waits_for and len(path) < 100:
-        path.append(model.waits_for[path[-1]])
-    return job["tube"] in path
+    path, family = full[:1] or [""], [job]
+    model.waits_for[job["tube"]] = path[0]
+    while len(family) < 100 and (parent := capacity.find_parent(model, family[-1])):
+        family.append(model.jobs[parent])
+    own = {member["tube"] for member in family}
+    while path[-1] not in own and len(path) <= 100:
+        path.append(model.waits_for.get(path[-1], ""))
+    if path[-1] not in own or not (job["lacks room"] or groups.is_retry(job)):
+        return False
+    model.waits_for |= dict.fromkeys(path[:-1], "")
+    return True
 
 
 def delete_and_put(

@@ -139,19 +139,20 @@ def _check_pipeline(application: Application, limit: str, random: Random) -> Non
 
 
 def _check_cycle(application: Application, random: Random) -> None:
-    """Check that full tubes drain if the jobs of each have their only successors in the next."""
-    tubes = ["first", "second", "third"][: random.randint(2, 3)]
+    """Check that full tubes drain if the jobs of each have their successors in the next."""
+    tubes = ["first", "second", "third"][: random.randint(1, 3)]
+    successors = [o.NewJob(2, 0, 60_000, b"")] * (2 if len(tubes) == 1 else random.randint(1, 2))
     application.perform(o.SetPolicies([PolicyChange(tube, Policy(max_jobs=2)) for tube in tubes]))
     for tube in tubes:
         application.put(tube, jobs=2)
-    for tube, target in 4 * list(zip(tubes, [*tubes[1:], tubes[0]], strict=True)):
+    for tube, target in 12 * list(zip(tubes, [*tubes[1:], tubes[0]], strict=True)):
         for job in application.perform(o.Reserve([tube])).jobs:
-            key, successor = (job.id, job.token), o.NewJob(0, 0, 60_000, b"")
-            step = o.DeleteAndPut(key, [o.Put(target, [successor])])
-            if not job.body or type(application.perform(step)) is not r.InsertedMany:
-                application.perform(o.Release([key]) if job.body else o.Delete([key]))
-    is_stuck = all(application.machine.tube(tube).bytes for tube in tubes)
-    require(not is_stuck, "I53", "full tubes wait for each other")
+            key = job.id, job.token
+            step = o.DeleteAndPut(key, [o.Put(target, successors)]) if job.body else o.Delete([key])
+            for operation in step, step, o.Release([key]):  # the last two may find no job
+                application.perform(operation)
+    is_drained = not any(application.machine.tube(tube).jobs for tube in tubes)
+    require(is_drained, "I53", "full tubes wait for each other")
 
 
 def _check_shared_time(application: Application, random: Random, is_listed: bool) -> None:
