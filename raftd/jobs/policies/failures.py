@@ -132,6 +132,7 @@ def end_attempt(
 
 def _postpone(queue: Queue, job: Job, report: Report) -> Report:
     """Store the reason why a job is postponed, and return the report with its delay."""
+    records.exempt_from_tube_ttl(queue, job)
     store_error(queue, job.id, report.owner, report.error)
     count = job.activity.releases + 1
     delay_ms = report.delay_ms or retries.backoff_ms(retries.NO_ROOM_BACKOFF, job.id, count)

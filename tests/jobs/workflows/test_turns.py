@@ -294,6 +294,14 @@ def test_step_without_room_is_postponed_with_growing_delays():
     assert queue.machine.attempts(queue.machine.jobs[1]) == 1
 
 
+def test_tube_with_max_attempts_does_not_discard_a_postponed_step():
+    queue = Flows(mail=Policy(max_attempts=2, ttl_ms=5_000), full=Policy(max_jobs=1))
+    fill(queue, mail=1, full=1)
+    try_step(queue)
+    queue.later(10_000)
+    assert queue.where(1) == ("mail", "ready")
+
+
 def test_step_with_a_single_attempt_dies():
     queue = with_full_tube(max_attempts=1)
     try_step(queue)

@@ -48,6 +48,7 @@ def postpone(model: Model, job: Job, delay_ms: int, error: str) -> None:
     until_ms = model.now_ms + min(max(tracking.find_run_ms(model, job), 1_000), 300_000)
     model.gives_way[job["tube"]] = max(model.gives_way.get(job["tube"], 0), until_ms)
     groups.make_retry(model, job, is_postponed=True)
+    policies.update_ttl_after_failure(model, job)
     keep_error(model, job, error)
     model.error_stored(job)
     job["releases"] += 1

@@ -304,7 +304,7 @@ def start_ttl_of_retry(model: Model, job: Job) -> None:
             start_ttl(model, job)
 
 
-def _update_ttl_after_failure(model: Model, job: Job) -> None:
+def update_ttl_after_failure(model: Model, job: Job) -> None:
     if tracking.DEPARTURES_LEVEL <= model.level < _RETRY_EXPIRY_LEVEL:
         job |= {"expires": 0, "expired": False}
     elif model.level >= _RETRY_EXPIRY_LEVEL and job["expires"] and _is_exempt_as_retry(model, job):
@@ -424,7 +424,7 @@ def delay(policy: dict[str, Any], job: int, attempts: int) -> int:
 
 def job_failed(model: Model, job: Job, delay_ms: int) -> None:
     job["state"] = "dequeued"
-    _update_ttl_after_failure(model, job)
+    update_ttl_after_failure(model, job)
     policy = model.policies.get(job["tube"])
     if policy is None:
         requeue(model, job, delay_ms)
