@@ -166,8 +166,9 @@ def find_private_names(module, own):
 def test_dependencies_have_the_private_names_that_raftd_uses(module, class_, names):
     if module in MISSING:
         pytest.skip(f"{module} requires a framework that is not installed")
-    module_name, name = class_.split(":")
-    found = getattr(importlib.import_module(module_name), name, None)
+    module_name, _, name = class_.partition(":")
+    found = importlib.import_module(module_name)
+    found = getattr(found, name, None) if name else found
     assert found is not None, f"{module_name} has no {name}, which {module} uses"
     missing = sorted(set(names) - find_class_names(found))
     assert not missing, f"{module_name}.{name} has no {', '.join(missing)}, which {module} uses"

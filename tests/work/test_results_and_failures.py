@@ -155,7 +155,8 @@ def test_default_retry_delay_grows(options, policy, delays, queue, workers):
     place = "--tube", workers.tube, "--url", workers.url
     worker = Worker("tasks:evaluate", *place, *options, cwd=workers.directory)
     workers.processes.append(worker)
-    worker.read_until(f"job {ids[-1]} in tube {workers.tube}: failed")
+    for _ in ids:  # retries can yield to later jobs
+        worker.read_until(f" in tube {workers.tube}: failed")
     found = [queue.peek(id).delay for id in ids]
     if delays is None:  # the default backoff, which is longer after a slow attempt
         assert all(found[at] >= 0.089 * 2**n for at, n in enumerate((12, 10, 3, 2)))
