@@ -10,6 +10,7 @@ import { toPut } from "../dist/puts.js";
 const [PUT, RELEASE, TOUCH, OPERATION] = [1, 7, 10, 20];
 const JOB = { id: 1, token: 1 };
 const ignore = () => {};
+const members = (leader) => [43, "c", leader, true, [Buffer.from("id"), [1], [], [], new Map()]];
 
 /** Return an attached session whose node replies only through `receive`. */
 function attach() {
@@ -19,7 +20,7 @@ function attach() {
     session.link.received(connection, Buffer.concat([headerFor(body), body]));
   const hello = encode(["c", 1, 99, 1, 1, 0, 0, 0, protocol.LEVEL]);
   receive(Buffer.concat([Buffer.from("raftd-client\x01"), hello]));
-  receive(encode([-1, 1, [43, "c", 1, true, [Buffer.from("id"), [1], [], [], new Map()]]]));
+  receive(encode([-1, 1, members(1)]));
   return {
     link: session.link,
     receive,
@@ -57,6 +58,30 @@ test("a client that is mostly blocked leaves a silent node after three pings", (
   });
   assert.deepEqual(dials, [false, false, false, true]);
 });
+
+for (const turnMs of [50, 1000, 2500]) {
+  test(`a client with turns of ${turnMs} ms leaves a node only if it is useless`, () => {
+    /** Return whether the client leaves within 10 seconds, although the node answers pings. */
+    const leaves = ({ leader, hasRequests = false, answers = false }) => {
+      const { link, receive, block, submit, flush } = attach();
+      for (let turn = 1; turn * turnMs <= 10_000; turn++) {
+        block(turnMs);
+        if (hasRequests) submit(protocol.peek(1));
+        flush();
+        receive(encode([-2, 0, [42]]));
+        const isAsked = link.current.awaitsLeader && (answers || !hasRequests);
+        if (isAsked) receive(encode([-4, 0, members(leader(turn * turnMs))]));
+        if (answers) receive(encode([turn, 0, [0, null]]));
+      }
+      return link.dial() !== undefined;
+    };
+    assert.equal(leaves({ leader: () => 0 }), true);
+    assert.equal(leaves({ leader: () => 0, hasRequests: true, answers: true }), true);
+    assert.equal(leaves({ leader: () => 1, hasRequests: true }), true);
+    assert.equal(leaves({ leader: () => 1, hasRequests: true, answers: true }), false);
+    assert.equal(leaves({ leader: (now) => (now < 3000 ? 0 : 1) }), false);
+  });
+}
 
 test("many or large puts leave room for a worker's requests", () => {
   for (const [body, expected] of [

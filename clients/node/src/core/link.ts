@@ -6,6 +6,11 @@
  * A connection can be closed in any state. To leave a node, the link keeps using it until the next
  * connection is attached. A node waits only 5 seconds for a client that has disconnected, and a
  * handshake takes several turns of an event loop that handlers may block.
+ *
+ * A node without a quorum still answers pings, so each ping comes with a request for the leader. A
+ * node is *useful* while it answers requests and knows a leader. The link leaves after some pings
+ * without a sign of that. It counts pings, because each takes both real time and a turn of the
+ * event loop, whereas timeouts hardly advance in blocks.
  */
 
 import { NotAuthorized, type RaftdError } from "../errors.js";
@@ -22,8 +27,8 @@ const HURRIED_TIMEOUT_MS = 500;
 const PASSWORD_TIMEOUT_MS = 5000;
 const PING_INTERVAL_MS = 1500;
 const SILENCE_TIMEOUT_MS = 4000;
-/** Pings without a reply after which the client leaves. In blocks, the timeout hardly advances. */
-const MAX_UNANSWERED_PINGS = 3;
+/** These pings must take longer than an election. */
+const MAX_FUTILE_PINGS = 3;
 /** Time without a ping after which the session may have ended unnoticed. Nodes wait for 5 s. */
 const DOUBT_AFTER_MS = 4000;
 const FIRST_BACKOFF_MS = 50;
@@ -33,6 +38,7 @@ const MAX_BACKOFF_MS = 2000;
 const MEMBERS_ID = -1;
 const PING_ID = -2;
 const CHECK_ID = -3;
+const LEADER_ID = -4;
 
 export interface LinkListener {
   attached(hello: NodeHello): void;
@@ -45,8 +51,11 @@ export interface LinkListener {
 export class Connection {
   state: "connecting" | "greeting" | "attached" = "connecting";
   hello: NodeHello | undefined;
-  /** The number of pings that were sent since data last arrived. */
-  unansweredPings = 0;
+  /** The node's last answer to a request for the leader, and whether another one is pending. */
+  hasLeader = true;
+  awaitsLeader = false;
+  /** The number of pings that were sent since the node was last useful. */
+  futilePings = 0;
   readonly frames = new FrameReader();
   readonly #output: Buffer[] = [];
 
@@ -54,6 +63,10 @@ export class Connection {
     readonly address: Address,
     public timeoutAt: number,
   ) {}
+
+  served(): void {
+    if (this.hasLeader) this.futilePings = 0;
+  }
 
   write(body: Buffer): void {
     this.#output.push(headerFor(body), body);
@@ -140,10 +153,11 @@ export class Link {
   }
 
   received(connection: Connection, chunk: Buffer): void {
-    connection.unansweredPings = 0;
     if (connection === this.current) connection.timeoutAt = this.clock.awake + SILENCE_TIMEOUT_MS;
     try {
-      for (const body of connection.frames.push(chunk)) {
+      const bodies = connection.frames.push(chunk);
+      if (!bodies.length) connection.served(); // a large reply is arriving
+      for (const body of bodies) {
         if (!this.uses(connection)) return; // an earlier frame has closed it
         if (!connection.hello) connection.hello = checkLevel(protocol.decodeHello(body));
         else this.#replyReceived(connection, protocol.decodeReply(body));
@@ -165,7 +179,12 @@ export class Link {
     } else if (id === CHECK_ID) {
       this.isInDoubt = false;
       this.#isChecked = true;
+    } else if (id === LEADER_ID) {
+      connection.hasLeader = protocol.hasLeader.parse(reply, id);
+      connection.awaitsLeader = false;
+      connection.served();
     } else if (id !== PING_ID) {
+      connection.served();
       this.listener.replied(id, reply);
     }
   }
@@ -211,8 +230,12 @@ export class Link {
     const needsCheck = !this.#isChecked && now > this.#pingedAt + DOUBT_AFTER_MS;
     this.#isChecked = false;
     if (!this.current || now < this.#pingedAt + PING_INTERVAL_MS) return;
-    if (this.current.unansweredPings++ >= MAX_UNANSWERED_PINGS) this.isLeaving = true;
+    if (this.current.futilePings++ >= MAX_FUTILE_PINGS) this.isLeaving = true;
     this.current.write(protocol.encodeRequest(protocol.ping, needsCheck ? CHECK_ID : PING_ID));
+    if (!this.current.awaitsLeader) {
+      this.current.write(protocol.encodeRequest(protocol.hasLeader, LEADER_ID));
+    }
+    this.current.awaitsLeader = true;
     this.isInDoubt ||= needsCheck;
     this.#pingedAt = now;
   }

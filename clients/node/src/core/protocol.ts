@@ -140,6 +140,8 @@ function operation<T>(fields: Value[], parse: Request<T>["parse"]): Request<T> {
 function ignore(): void {}
 
 export const ping = read([21], ignore);
+/** Ask whether the node knows a leader. Unlike a ping, this waits behind the earlier requests. */
+export const hasLeader = read([9], ([tag, , leader]) => tag !== 43 || leader !== 0);
 export const endSession = operation([16], ignore);
 
 export const members = read([9], ([, , , , [clusterId, , , , nodes]]) => ({

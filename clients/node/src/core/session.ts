@@ -23,8 +23,6 @@ import * as protocol from "./protocol.js";
 
 /** The longest time for which a node holds a wait. */
 export const WAIT_SLICE_MS = 3000;
-/** Time without any reply to a pending request after which the node counts as cut off from the quorum. */
-const CUT_OFF_MS = WAIT_SLICE_MS + 3000;
 /** The places in flight that puts leave to other operations, and those leave to puts. */
 const RESERVED_PLACES = 16;
 /** No put is sent while this much is in flight, or later requests would wait in the socket. */
@@ -125,7 +123,6 @@ export class Session {
   #drained: { error: Draining; calls: Call[] } | undefined;
   /** The number of draining nodes that were tried since the last successful put. */
   #drainingNodes = 0;
-  #repliedAt = 0;
   /** The listeners that know of the current outage. */
   #informed = new WeakSet<SessionListener>();
 
@@ -261,7 +258,6 @@ export class Session {
     const error = protocol.toError(reply);
     const result = error ?? sent.request.parse(reply, id);
     lane.sent.delete(id);
-    this.#repliedAt = this.clock.awake;
     if (error) {
       this.#rejected(lane, sent, error);
     } else if (sent.request.put) {
@@ -329,7 +325,6 @@ export class Session {
     this.#hello = hello;
     this.#drained = undefined;
     this.#informed = new WeakSet();
-    this.#repliedAt = this.clock.awake;
 
     for (const lane of Object.values(this.#lanes)) {
       const unapplied: Call[] = [];
@@ -370,17 +365,12 @@ export class Session {
 
   /** Process timeouts. The driver calls this every `TICK_MS`. */
   tick(): void {
-    const { link, clock } = this;
-    const lanes = Object.values(this.#lanes);
+    const { link } = this;
     link.checkTimeout();
-    if (lanes.every(({ sent }) => !sent.size)) this.#repliedAt = clock.awake;
-    // A node without a quorum still answers pings.
-    const isCutOff = this.isAttached && clock.awake > this.#repliedAt + CUT_OFF_MS;
-    if (isCutOff && link.addressCount > 1) link.isLeaving = true;
     if (link.failures >= link.addressCount && this.listeners.size) {
       this.#reportOutage(new Unreachable(`no node is reachable; retrying: ${link.problem}`));
     }
-    for (const lane of lanes) this.#expire(lane);
+    for (const lane of Object.values(this.#lanes)) this.#expire(lane);
     for (const listener of this.listeners) listener.tick();
   }
 
