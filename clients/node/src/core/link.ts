@@ -93,6 +93,8 @@ export class Link {
   #learned: readonly Address[] = [];
   #clusterId: Buffer | undefined;
   #turn: number;
+  /** The node of the last attached connection. */
+  #node = 0;
   /** The connection that is not attached yet. */
   #next: Connection | undefined;
 
@@ -124,11 +126,17 @@ export class Link {
   dial(): Connection | undefined {
     const isNeeded = !this.#next && (!this.current || this.isLeaving);
     if (!isNeeded || this.clock.now < this.#dialAt) return undefined;
-    const address = [...this.#given, ...this.#learned][this.#turn++ % this.addressCount] as Address;
+    let address = this.#nextAddress();
+    // The URL may have another name for the node that the client is leaving.
+    if (!this.failures && address.node === this.#node) address = this.#nextAddress();
     const isHurried = this.failures < this.addressCount && this.#learned.includes(address);
     const timeoutMs = isHurried ? HURRIED_TIMEOUT_MS : CONNECT_TIMEOUT_MS;
     this.#next = new Connection(address, this.clock.awake + timeoutMs);
     return this.#next;
+  }
+
+  #nextAddress(): Address {
+    return [...this.#given, ...this.#learned][this.#turn++ % this.addressCount] as Address;
   }
 
   opened(connection: Connection, hello: Buffer, hasPassword: boolean): void {
@@ -197,6 +205,7 @@ export class Link {
     connection.timeoutAt = this.clock.awake + SILENCE_TIMEOUT_MS;
     [this.current, this.#next] = [connection, undefined];
     this.#clusterId = members.clusterId;
+    this.#node = (connection.hello as NodeHello).node;
     this.#learned = members.addresses.filter((address) => this.#isWorthLearning(address));
     this.isLeaving = false;
     this.isInDoubt = false;

@@ -92,6 +92,8 @@ const FAILURES: Record<number, typeof errors.RaftdError> = {
 export interface Address {
   readonly host: string;
   readonly port: number;
+  /** The ID of the node, if the cluster has announced the address. */
+  readonly node?: number;
 }
 
 /** A token, or a user and a password. If all are empty, the certificate identifies the user. */
@@ -102,6 +104,7 @@ export interface Credentials {
 }
 
 export interface NodeHello {
+  readonly node: number;
   readonly maxRequestBytes: number;
   readonly session: number;
   /** The number of connections that the session has had, including this one. */
@@ -125,8 +128,9 @@ export function decodeHello(body: Buffer): NodeHello {
     throw toError(decodeReply(body).reply) ?? new RangeError("malformed hello");
   }
   const fields = decode(body.subarray(MAGIC.length)) as Fields;
-  const [, , maxJobBytes, session, epoch, lastId, , , level = 0] = fields;
-  return { maxRequestBytes: 2 * Math.max(maxJobBytes, 1 << 20), session, epoch, lastId, level };
+  const [, node, maxJobBytes, session, epoch, lastId, , , level = 0] = fields;
+  const maxRequestBytes = 2 * Math.max(maxJobBytes, 1 << 20);
+  return { node, maxRequestBytes, session, epoch, lastId, level };
 }
 
 function read<T>(fields: Value[], parse: Request<T>["parse"]): Request<T> {
@@ -146,7 +150,7 @@ export const endSession = operation([16], ignore);
 
 export const members = read([9], ([, , , , [clusterId, , , , nodes]]) => ({
   clusterId: clusterId as Buffer,
-  addresses: [...nodes.values()].map(([host, _peerPort, port]): Address => ({ host, port })),
+  addresses: [...nodes].map(([node, [host, _peerPort, port]]): Address => ({ host, port, node })),
 }));
 
 // -- putting jobs ---------------------------------------------------------------------------------
