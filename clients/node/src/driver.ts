@@ -105,7 +105,7 @@ export class Driver {
     this.#sentAt = this.session.clock.now;
   }
 
-  /** Start a job, and then further jobs until their handlers have used up the turn. */
+  /** Start a job, and then further jobs until the turn is used up or an outcome must be sent. */
   #startJobs(start: () => void): void {
     const { session } = this;
     this.#wake();

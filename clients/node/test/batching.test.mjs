@@ -58,7 +58,8 @@ test("short jobs are prefetched, and deleted together", async (t) => {
     seen,
     numbers(3).flatMap(() => numbers(1000)),
   );
-  assert.ok(count(proxy, DELETE) <= 1000, `${count(proxy, DELETE)} deletes`);
+  // The first 1,000 are sent at once.
+  assert.ok(count(proxy, DELETE) <= 1000 + 2000 / 3, `${count(proxy, DELETE)} deletes`);
   assert.ok(proxy.operations.some(([tag, , , credit]) => tag === 4 && credit > 4));
 });
 

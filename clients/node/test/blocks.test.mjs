@@ -52,6 +52,18 @@ describe("a worker whose handlers block", { concurrency: true }, () => {
     assert.match(error, /time limit/);
   });
 
+  for (const [ending, handler] of Object.entries({
+    returned: "(job) => job.json && block(Infinity)",
+    resolved: "async (job) => (await job.json) && block(Infinity)",
+    thrown: "(job) => { if (job.json) block(Infinity); throw new Error('sent'); }",
+  })) {
+    test(`sends what a handler has ${ending} before it calls the next`, async (t) => {
+      const { queue, ids } = await runJobs(t, [{}, {}], handler);
+      const isRecorded = (job) => (ending === "thrown" ? job.error === "Error: sent" : !job);
+      await until(() => queue.peek(ids[0]).then(isRecorded), 30_000);
+    });
+  }
+
   test("starts no job after its time to live", async (t) => {
     const handler = `(job) => {
       if (job.json) return;

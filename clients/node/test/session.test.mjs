@@ -5,9 +5,10 @@ import { FrameReader, headerFor } from "../dist/core/frames.js";
 import { decode, encode } from "../dist/core/msgpack.js";
 import * as protocol from "../dist/core/protocol.js";
 import { Session } from "../dist/core/session.js";
+import { Subscription } from "../dist/core/subscription.js";
 import { toPut } from "../dist/puts.js";
 
-const [PUT, RELEASE, TOUCH, OPERATION] = [1, 7, 10, 20];
+const [PUT, DELETE, RELEASE, TOUCH, OPERATION] = [1, 6, 7, 10, 20];
 const JOB = { id: 1, token: 1 };
 const ignore = () => {};
 const members = (leader) => [43, "c", leader, true, [Buffer.from("id"), [1], [], [], new Map()]];
@@ -22,6 +23,7 @@ function attach() {
   receive(Buffer.concat([Buffer.from("raftd-client\x01"), hello]));
   receive(encode([-1, 1, members(1)]));
   return {
+    session,
     link: session.link,
     receive,
     block: (ms) => session.clock.advanceTo(session.clock.now + ms),
@@ -103,4 +105,17 @@ test("many outcomes delay neither a touch nor a put", () => {
   submit(protocol.touch([JOB]));
   const tags = flush();
   assert.deepEqual([tags[0], tags.at(-1)], [TOUCH, PUT]);
+});
+
+test("a busy worker collects deletes, but no handler starts before one with a time limit", () => {
+  const { session, submit, flush } = attach();
+  const worker = new Subscription(session, { tubes: ["a"], concurrency: 1, prefetch: 8 }, {});
+  session.listeners.add({ flush: ignore, takeJob: () => ignore }); // another worker, with a job
+  for (let token = 0; token < 1000; token++) worker.delete({ id: 1, token }, ignore);
+  submit(protocol.release([JOB]), 4);
+  flush();
+  worker.delete(JOB, ignore);
+  assert.deepEqual([session.takeJob(false), flush()], [ignore, []]);
+  worker.delete({ ...JOB, timeLimitMs: 1000 }, ignore);
+  assert.deepEqual([session.takeJob(false), flush()], [undefined, [DELETE]]);
 });

@@ -40,6 +40,8 @@ export interface SessionListener {
   tick(): void;
   /** Submit the requests that have accumulated. The session is about to send. */
   flush(): void;
+  /** Whether `flush` would submit an outcome. */
+  readonly hasDueOutcomes: boolean;
   /** See `Session.takeJob`. */
   takeJob(willSend: boolean): (() => void) | undefined;
 }
@@ -168,11 +170,14 @@ export class Session {
    * call it at once or, with `willSend`, directly after sending. The workers take turns.
    */
   takeJob(willSend: boolean): (() => void) | undefined {
+    if (!this.isAttached) return undefined;
     // A handler can block or crash the process, so no renewal or outcome may be left unsent.
-    const lane = this.#lanes.operation;
-    if (!this.isAttached || (willSend && lane.queues.others.length >= lane.room.others)) {
-      return undefined;
+    for (const listener of this.listeners) {
+      if (willSend) listener.flush();
+      else if (listener.hasDueOutcomes) return undefined;
     }
+    const lane = this.#lanes.operation;
+    if (lane.queues.others.length >= (willSend ? lane.room.others : 1)) return undefined;
     for (const listener of this.listeners) {
       const start = listener.takeJob(willSend);
       if (!start) continue;

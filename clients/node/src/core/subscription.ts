@@ -5,7 +5,7 @@
  * waiting jobs and running jobs at `concurrency + prefetch`. Credit cannot be withdrawn, so to give
  * up jobs or credit, it ends the stream of jobs and opens another.
  *
- * Events only change the state. `flush` derives the requests from it, once in each turn of the
+ * Events only change the state. `flush` derives the requests from it, in each turn of the
  * event loop. A job waits until `takeJob`, which directly precedes the call of its handler.
  */
 
@@ -29,7 +29,8 @@ const RESUBSCRIBE_MS = 2000;
 /**
  * While it prefetches, a worker collects deletes if this many operations are in flight. A crash
  * loses them, and the wrong job is blamed. The first deletes are therefore never delayed, so that
- * the restarted worker blames the right job.
+ * the restarted worker blames the right job. Nor is that of a job with a time limit, which would
+ * expire if the next handler blocks.
  */
 const BUSY_OPERATIONS = 4;
 const PROMPT_DELETES = 1000;
@@ -78,8 +79,6 @@ export class Subscription implements SessionListener {
   #waiting: Reservation[] = [];
   /** The jobs whose handlers occupy a slot, even if their reservations have ended. */
   readonly #running = new Set<Reservation>();
-  /** The slots that were free at the last flush, which has sent the outcomes of their jobs. */
-  #freeSlots = 0;
   readonly #deletes = new Map<Reservation, OutcomeCallback>();
   #deleteCount = 0;
 
@@ -195,14 +194,17 @@ export class Subscription implements SessionListener {
     if (this.#adaptive && this.#stream) this.#adapt(this.#adaptive, this.#stream);
   }
 
+  get hasDueOutcomes(): boolean {
+    const isBusy = this.session.operationsInFlight >= BUSY_OPERATIONS;
+    const mayCollect = this.#prefetch > 0 && this.#deleteCount > PROMPT_DELETES && !this.#onStopped;
+    return [...this.#deletes.keys()].some((job) => job.timeLimitMs || !(isBusy && mayCollect));
+  }
+
   flush(): void {
     this.#renew();
-    const isStopping = this.#onStopped !== undefined;
-    const isBusy = this.session.operationsInFlight >= BUSY_OPERATIONS;
-    const mayCollect = this.#prefetch > 0 && this.#deleteCount > PROMPT_DELETES && !isStopping;
-    if (!(isBusy && mayCollect)) this.#sendDeletes();
-    this.#freeSlots = this.options.concurrency - this.#running.size;
+    if (this.hasDueOutcomes) this.#sendDeletes();
 
+    const isStopping = this.#onStopped !== undefined;
     if (this.#isChanging) return;
     if (this.#stream && (isStopping || this.#stream.mustEnd)) this.#unsubscribe(this.#stream);
     else if (this.#stream) this.#sendCredit(this.#stream);
@@ -211,15 +213,14 @@ export class Subscription implements SessionListener {
   }
 
   takeJob(willSend: boolean): (() => void) | undefined {
-    const freeSlots = willSend ? this.options.concurrency - this.#running.size : this.#freeSlots;
-    if (freeSlots <= 0 || this.#onStopped || this.#stream?.mustEnd) return undefined;
+    const slotsAreFull = this.#running.size >= this.options.concurrency;
+    if (slotsAreFull || this.#onStopped || this.#stream?.mustEnd) return undefined;
     const job = this.#waiting.find((job) => this.#canStart(job));
     // The start of a time limit must be sent before the handler is called.
     if (!job || (job.timeLimitMs && !willSend)) return undefined;
     if (job.timeLimitMs) this.#change(protocol.startTimeLimit, [job]);
     this.#waiting.splice(this.#waiting.indexOf(job), 1);
     this.#running.add(job);
-    this.#freeSlots--;
     return () => this.consumer.start(job);
   }
 
@@ -321,7 +322,6 @@ export class Subscription implements SessionListener {
   }
 
   #sendDeletes(): void {
-    if (!this.#deletes.size) return;
     const callbacks = new Map(this.#deletes);
     this.#deletes.clear();
     this.#change(protocol.remove, [...callbacks.keys()], (job, result) => {
