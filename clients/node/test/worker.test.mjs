@@ -148,6 +148,20 @@ test("a time limit fails the attempt, and frees the slot of a handler that hangs
   assert.match(queue.logged.join(), /ignores its signal/);
 });
 
+test("a time limit aborts the signal although the node is silent", async (t) => {
+  const queue = cluster.connect(t);
+  const id = await queue.put("silent", { json: 1, timeLimitMs: 500 });
+  const { job } = await startHanging(queue, "silent");
+  cluster.signal(1, "SIGSTOP");
+  try {
+    await until(() => job.signal.aborted, 10_000);
+  } finally {
+    cluster.signal(1, "SIGCONT");
+  }
+  assert.equal(job.signal.reason.reason, "timeLimit");
+  assert.match(await until(async () => (await queue.peek(id)).error), /time limit/);
+});
+
 test("a prefetched job does not start after its time to live", async (t) => {
   const queue = cluster.connect(t);
   await queue.put("ttl", { json: 1 });

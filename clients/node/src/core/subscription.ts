@@ -39,6 +39,8 @@ export interface Reservation extends Delivery {
   /** The earliest time at which the job can have reached the socket. */
   readonly arrivedAt: number;
   touchedAt: number;
+  /** The time at which the handler was called. */
+  startedAt?: number;
   /** The progress that has not been sent yet. */
   progress?: readonly [fraction: number, text: string] | undefined;
   progressSentAt?: number;
@@ -190,6 +192,11 @@ export class Subscription implements SessionListener {
   }
 
   tick(): void {
+    // The cluster enforces time limits too, but its notice needs a connection.
+    for (const job of this.#running) {
+      const elapsedMs = this.session.clock.now - (job.startedAt as number);
+      if (job.timeLimitMs && elapsedMs >= job.timeLimitMs) this.#lose(job, "timeLimit");
+    }
     if (this.session.isAttached) for (const job of this.#held.values()) this.#sendProgress(job);
     if (this.#adaptive && this.#stream) this.#adapt(this.#adaptive, this.#stream);
   }
@@ -221,6 +228,7 @@ export class Subscription implements SessionListener {
     if (job.timeLimitMs) this.#change(protocol.startTimeLimit, [job]);
     this.#waiting.splice(this.#waiting.indexOf(job), 1);
     this.#running.add(job);
+    job.startedAt = this.session.clock.now;
     return () => this.consumer.start(job);
   }
 
