@@ -48,16 +48,29 @@ export function asError(thrown: unknown): Error {
 export function describe(thrown: unknown): Failure {
   try {
     const stacks = [];
-    for (let error = thrown; isError(error) && stacks.length <= MAX_CAUSES; error = error.cause) {
+    const errors = [thrown].filter(isError);
+    for (const error of errors) {
+      if (stacks.length > MAX_CAUSES) break;
+      errors.push(...[...partsOf(error), error.cause].filter(isError));
       // A long message must not displace the frames.
       const message = String(error.message);
       stacks.push(String(error.stack).replace(message, () => shorten(message)));
     }
     const stack = stacks.join("\nCaused by: ").slice(0, MAX_STACK_LENGTH);
-    return { message: shorten(toMessage(thrown)), stack };
+    const parts = partsOf(thrown).map(toMessage).join("; ");
+    return { message: shorten(toMessage(thrown) + (parts && ` (${parts})`)), stack };
   } catch {
     return { message: "the handler threw a value that cannot be described", stack: "" };
   }
+}
+
+/** Return the first `errors` of an AggregateError, whose own message is often empty. */
+function partsOf(error: unknown): unknown[] {
+  if (!(error instanceof AggregateError || (isError(error) && error.name === "AggregateError"))) {
+    return [];
+  }
+  const { errors } = error as AggregateError;
+  return Array.isArray(errors) ? errors.slice(0, MAX_CAUSES) : [];
 }
 
 function toMessage(thrown: unknown): string {

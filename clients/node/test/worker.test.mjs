@@ -52,6 +52,8 @@ test("any thrown value fails only its own job", async (t) => {
     [new RangeError("outer", { cause: new Error("inner") }), /^RangeError: outer$/, /by: .*inner/],
     [new Error("x".repeat(1e7)), /^Error: x{1017}$/, /worker\.test\.mjs/],
     [new Error(`${"x".repeat(1016)}👍`), /x\ufffd$/],
+    [new AggregateError([new Error("a"), "b"]), /^AggregateError \(Error: a; b\)$/, /by: Error: a/],
+    [new Error("x", { cause: new AggregateError([new Error("a")]) }), /x$/, /by: Error: a/],
     ["a string", /^a string$/],
     [undefined, /^undefined$/],
     [Object.create(null), /null prototype/],
