@@ -1,7 +1,8 @@
 {{- $name := include "raftd.name" . -}}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
-{{- if and $.Values.replicas (gt (sub .spec.replicas $.Values.replicas) 2) -}}
-{{- fail "removing more than two nodes at a time would cost the quorum: set replicas to 5 first" -}}
+{{- $change := sub .spec.replicas $.Values.replicas -}}
+{{- if and .spec.replicas $.Values.replicas (or (gt $change 2) (lt $change -2)) -}}
+{{- fail "set replicas to 5 first: removing four nodes at once, as in a rollback, costs the quorum" -}}
 {{- end -}}
 {{- end -}}
 apiVersion: apps/v1
