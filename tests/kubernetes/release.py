@@ -173,7 +173,7 @@ class Release:
     def replace_stolen_key(self):
         self.run(f"kubectl exec producer -- cp -rLT {CREDENTIALS} /dev/shm/stolen")
         self.follow("Replace a stolen key")
-        files = {(f"raftd-{n}", "/tls/crl.pem"): ("raftd-authority", "crl.pem") for n in range(3)}
+        files = {(f"raftd-{n}", "/tls/crl.pem"): ("raftd-revocations", "crl.pem") for n in range(3)}
         self._renew(files | _find_user_file("tls.key"))
         url = f"$(echo $RAFTD_URL | sed s,{CREDENTIALS},/dev/shm/stolen,g)"
         thief = f"kubectl exec producer -- sh -c 'raftd user whoami --url \"{url}\"'"

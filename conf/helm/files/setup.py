@@ -6,7 +6,8 @@
 The script copies the Secrets to files, runs `raftd` commands on them, and copies the results back.
 The Secrets do not belong to Helm, so they outlive the release, as its volumes do. An existing
 authority is never replaced. A renewal keeps each key, unless its Secret has the annotation
-`raftd/revoke`.
+`raftd/revoke`. The revocation list has a Secret of its own, so that restoring an old copy of the
+authority does not admit a revoked key again.
 """
 
 from __future__ import annotations
@@ -24,6 +25,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.error import HTTPError
 from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 SETUP = Path("/setup")
@@ -51,20 +55,20 @@ class Release(NamedTuple):
 
 
 class Secret:
-    """A Secret that holds the files `STEM.pem` and `STEM.key`. It may not exist yet."""
+    """A Secret that holds `STEM.pem`, and `STEM.key` if that is a certificate. It may not exist."""
 
     def __init__(self, release: Release, suffix: str, stem: str) -> None:
         self.name = f"{release.name}-{suffix}"
         self.stem = stem
         self._labels = release.labels
         self._files = {"tls.crt": TLS / f"{stem}.pem", "tls.key": TLS / f"{stem}.key"}
-        if stem == "ca":
-            self._files["crl.pem"] = TLS / "crl.pem"
+        if stem in ("ca", "crl"):
+            self._files = (self._files if stem == "ca" else {}) | {"crl.pem": TLS / "crl.pem"}
         self._stored = self._request("GET")
         data = self._stored.get("data", {})
-        self.has_certificate = bool(data.get("tls.crt"))
+        self.has_files = bool(data.get(next(iter(self._files))))
         self.is_revoked = REVOKE in self._stored.get("metadata", {}).get("annotations", {})
-        for key, path in self._files.items() if self.has_certificate else ():
+        for key, path in self._files.items() if self.has_files else ():
             if key not in data:
                 sys.exit(f"the Secret {self.name} lacks the key {key}")
             path.write_bytes(b64decode(data[key]))
@@ -72,6 +76,17 @@ class Secret:
     def read_files(self) -> dict[str, bytes]:
         files = {**self._files, "ca.crt": TLS / "ca.pem"}
         return {key: path.read_bytes() for key, path in files.items()}
+
+    def is_signed_by(self, authority: x509.Certificate) -> bool:
+        data = (TLS / f"{self.stem}.pem").read_bytes()
+        if self.stem == "crl":
+            key: Any = authority.public_key()
+            return x509.load_pem_x509_crl(data).is_signature_valid(key)
+        try:
+            x509.load_pem_x509_certificate(data).verify_directly_issued_by(authority)
+        except (ValueError, InvalidSignature):
+            return False
+        return True
 
     def save(self, data: dict[str, bytes]) -> None:
         """Store these keys. This fails if the Secret has changed, and the Job then starts again."""
@@ -130,18 +145,24 @@ def format_url(release: Release, ca: object, certificate: object, key: object) -
     return f"raftds://{release.host}:{CLIENT_PORT}?ca={ca}&certificate={certificate}&key={key}"
 
 
-def prepare_authority(authority: Secret, holders: list[Secret]) -> None:
+def prepare_authority(authority: Secret, revocations: Secret, holders: list[Secret]) -> None:
     """Create the authority if this is a new cluster, and add the requested revocations."""
-    if not authority.has_certificate:
-        if issued := [secret.name for secret in holders if secret.has_certificate]:
-            sys.exit(
-                f"the Secret {authority.name} is missing. Restore it or, to create a new "
-                f"authority, delete these Secrets: {' '.join(issued)}"
-            )
+    problem, strays = "is missing", [item for item in (revocations, *holders) if item.has_files]
+    if authority.has_files:
+        certificate = x509.load_pem_x509_certificate((TLS / "ca.pem").read_bytes())
+        problem = "has changed"
+        strays = [secret for secret in strays if not secret.is_signed_by(certificate)]
+    if strays:
+        sys.exit(
+            f"the Secret {authority.name} {problem}. Restore it or, to use a new authority, delete "
+            f"these Secrets: {' '.join(secret.name for secret in strays)}"
+        )
+    if not authority.has_files:
         raftd_tls("init")
     if revoked := [TLS / f"{secret.stem}.pem" for secret in holders if secret.is_revoked]:
         raftd_tls("revoke", *revoked)
     authority.save(authority.read_files())
+    revocations.save(revocations.read_files())
 
 
 def wait_for_nodes(release: Release) -> None:
@@ -179,9 +200,10 @@ def main(is_setup: bool) -> None:
     release = Release(**json.loads((SETUP / "release.json").read_text()))
     names = json.loads((SETUP / "users.json").read_text())
     authority = Secret(release, "authority", "ca")
+    revocations = Secret(release, "revocations", "crl")  # its file replaces that of the authority
     nodes = [Secret(release, f"node-{n}", f"node-{n}") for n in range(1, release.slots + 1)]
     users = [Secret(release, f"user-{name}", name) for name in names]
-    prepare_authority(authority, nodes + users)
+    prepare_authority(authority, revocations, nodes + users)
 
     def select_files(secret: Secret) -> dict[str, bytes]:
         is_ours = secret.is_revoked or not release.has_cert_manager
@@ -201,7 +223,7 @@ def main(is_setup: bool) -> None:
             raftd_tls("client", secret.stem, "--days", release.days, *["--renew"] * exists)
         if is_setup:
             secret.save(select_files(secret) | {"RAFTD_URL": f"{url}&user={secret.stem}".encode()})
-        elif secret.has_certificate:
+        elif secret.has_files:
             secret.save(select_files(secret))
 
 

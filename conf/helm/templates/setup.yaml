@@ -72,6 +72,7 @@ rules:
     verbs: [get, create, patch]
     resourceNames:
       - {{ $name }}-authority
+      - {{ $name }}-revocations
       {{- range until $slots }}
       - {{ $name }}-node-{{ add1 . }}
       {{- end }}

@@ -100,7 +100,10 @@ spec:
             sources:
               - secret:
                   name: {{ $name }}-authority
-                  items: [{key: tls.crt, path: ca.pem}, {key: crl.pem, path: crl.pem}]
+                  items: [{key: tls.crt, path: ca.pem}]
+              - secret:
+                  name: {{ $name }}-revocations
+                  items: [{key: crl.pem, path: crl.pem}]
               {{- range $ordinal, $_ := include "raftd.nodeHosts" . | fromJsonArray }}
               {{- $node := print "node-" (add1 $ordinal) }}
               - secret:
