@@ -795,6 +795,33 @@ def test_groups_parents_and_successors_match_the_model(seed):
     run_workflows(seed)
 
 
+@pytest.mark.parametrize("seed", [0, 2])  # not every seed reaches a cycle
+def test_steps_between_full_tubes_match_the_model(seed):
+    random, life, tubes = Random(seed), PolicyLife(), ["x", "y", "z"]
+    life.all_nodes_know_every_feature()
+    life.request(operations.SetPolicies([PolicyChange(t, Policy(max_jobs=2)) for t in tubes]), 0)
+    machine, has_overfilled = life.machine, False
+    for _ in range(150):
+        jobs, tube = machine.jobs.values(), random.choice(tubes)
+        reserved = sorted((job.id, job.token) for job in jobs if job.state is JobState.RESERVED)
+        held, new = random.choice(reserved or [(0, 0)]), operations.NewJob(0, 0, 60_000, b"")
+        parent = random.choice([0, *sorted(machine.workflows.parents)])
+        put = operations.Put(tube, [new] * random.randint(1, 2), parent=parent)
+        choices = [
+            *[operations.DeleteAndPut(held, [put])] * 5,
+            *[put, operations.Reserve([tube])] * 2,
+            *(operations.Put(tube, [new], open_ms=5_000), operations.Fail([held], 1)),
+            operations.Delete([held]),
+        ]
+        life.request(random.choice(choices), 100)
+        life.describes()
+        has_overfilled |= any(machine.tubes[name].jobs > 2 for name in tubes)
+        if random.random() < 0.1:
+            life.a_node_starts_from_a_snapshot()
+    life.check_state()
+    assert has_overfilled
+
+
 def test_an_expired_tube_ends_the_hold_of_a_dead_letter():
     life = PolicyLife()
     life.all_nodes_know_every_feature()
