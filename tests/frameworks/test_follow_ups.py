@@ -1,4 +1,4 @@
-"""How long a task waits for room for its messages."""
+"""Test which Celery tasks wait for room without a time limit."""
 
 from __future__ import annotations
 

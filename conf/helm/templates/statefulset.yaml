@@ -2,7 +2,7 @@
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
 {{- $change := sub .spec.replicas $.Values.replicas -}}
 {{- if and .spec.replicas $.Values.replicas (or (gt $change 2) (lt $change -2)) -}}
-{{- fail "set replicas to 5 first: removing four nodes at once, as in a rollback, costs the quorum" -}}
+{{- fail "set replicas to 5 first: removing four nodes, as a rollback would, costs the quorum" -}}
 {{- end -}}
 {{- end -}}
 apiVersion: apps/v1

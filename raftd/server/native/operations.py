@@ -30,7 +30,7 @@ from raftd.server.auth.read_permissions import (
 from raftd.wire import client as w
 from raftd.wire.fingerprints import compute_fingerprint
 
-#: The bytes that are hashed in search of a put's parent, and what a job adds to its body.
+#: Maximum bytes that are hashed in search of a put's parent, and the overhead of each job.
 _MAX_HASHED_BYTES, _JOB_BYTES = 8 << 20, 100
 
 DRAINING = w.Failed(

@@ -106,7 +106,7 @@ def choose(model: Model, tubes: Any, order: str = "age") -> Job | None:
 
 
 def _is_passed(model: Model, tube: str, job: Job) -> bool:
-    """Return whether `job` is no more urgent than the retries of `tube` that yield."""
+    """Return whether `job` has at most the urgency of the retries of `tube` that yield."""
     return bool(job["pri"] >= find_yields(model, tube)["pri"])
 
 
