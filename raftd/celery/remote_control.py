@@ -3,6 +3,8 @@
 For `inspect scheduled`, Celery lists only the delayed tasks that wait in the worker. With raftd,
 they wait in the queue. Mingle is the step in which a starting worker asks the other workers for the
 revoked tasks. Celery enables it only for the transports that it knows.
+
+A control message that the cluster rejects must neither stop a worker nor cost it other commands.
 """
 
 from __future__ import annotations
@@ -19,11 +21,12 @@ from celery.worker import control
 from celery.worker.consumer import Consumer, Mingle
 from celery.worker.request import Request
 from kombu import Consumer as TaskConsumer
+from kombu.pidbox import Node
 from kombu.utils.json import loads
 
 from raftd.client import Client, JobInfo, RaftdError, internal
 from raftd.client.calls import jobs as job_calls
-from raftd.client.errors import NO_ROOM_ERRORS, NotAuthorized
+from raftd.client.errors import Refused, TooLarge
 
 log = logging.getLogger("raftd.celery")
 
@@ -36,27 +39,44 @@ _MAX_BYTES = 500_000
 #: The priority that Celery's timer gives to all delayed tasks.
 _TIMER_PRIORITY = 6
 _send_hello = Mingle.send_hello
+_reply = Node.reply
 
 
 def extend_remote_control() -> None:
     """Extend all workers of this process. A command that the program has replaced is kept."""
     Mingle.compatible_transports.add("raftd")
     Mingle.send_hello = _try_hello
+    Node.reply = _try_reply
     for name in ("scheduled", "dump_schedule"):
         if control.Panel.data[name] is control.scheduled:
             control.Panel.data[name] = _list_scheduled
 
 
-def _try_hello(step: Mingle, consumer: Consumer) -> dict[str, object]:
-    """Return the replies of the other workers, or none if the request lacks room or a right.
+def _try_hello(step: Mingle, consumer: Consumer) -> dict[str, Any]:
+    """Return the replies of the other workers, or none if the cluster rejects the request.
 
     Celery would exit on the error, and the backlog would remain without a worker.
     """
     try:
-        return _send_hello(step, consumer)
-    except (*NO_ROOM_ERRORS, NotAuthorized) as error:
+        replies: dict[str, Any] = _send_hello(step, consumer)
+    except Refused as error:
         log.warning("could not ask other workers for revoked tasks: %s", error)
         return {}
+    for name, reply in replies.items():
+        if reply and "error" in reply:
+            log.warning("could not get the revoked tasks of %r: %r", name, reply["error"])
+    return replies
+
+
+def _try_reply(node: Node, data: dict[str, object], *arguments: Any, **options: Any) -> None:
+    """Send the reply to a command. After an error, Celery would drop the waiting commands."""
+    try:
+        _reply(node, data, *arguments, **options)
+    except Refused as error:
+        log.warning("could not reply to a remote control command: %s", error)
+        if isinstance(error, TooLarge):
+            with suppress(Refused):
+                _reply(node, {node.hostname: {"error": repr(error)}}, *arguments, **options)
 
 
 def _list_scheduled(state: AttributeDict, **options: Any) -> list[dict[str, object]]:
