@@ -112,12 +112,12 @@ class Core(Subscriptions):
     def _is_cut_off(self) -> bool:
         """Whether to leave a node without a leader, because the other nodes may have a quorum.
 
-        If they have none either, leaving puts the session at risk. A client with jobs therefore
-        stays until a majority would certainly have ended its session.
+        If they have none either, leaving puts the session at risk. A client with jobs or temporary
+        tubes therefore stays until a majority would certainly have ended its session.
         """
         if (leaderless_s := self._link.leaderless_s) < _LEADERLESS_S:
             return False
-        has_jobs = self.reservations or self.has_pending_outcomes
+        has_jobs = self.reservations or self.has_pending_outcomes or self._has_temporary_tubes
         return not has_jobs or leaderless_s >= MAX_PATIENCE_MS / 1000
 
     def tick(self, now_s: float) -> bool:

@@ -198,6 +198,7 @@ class Requests(ABC):
         self._last_id = 0
         self._order = count()
         self._drain_rejection: w.Failed | None = None  # set until the client moves or gives up
+        self._has_temporary_tubes = False  # at any time; they end with the session
         self._unsent: deque[_PendingOperation] = deque()
         #: Operations in flight by id, except blocking reserves, which are in `_waiting`.
         self._in_flight: OrderedDict[int, _PendingOperation] = OrderedDict()
@@ -536,6 +537,8 @@ class Requests(ABC):
         if self.is_closed:
             done(Unreachable("the client is closed"))
             return
+        if type(operation) is operations.Declare and operation.temporary:
+            self._has_temporary_tubes = True
         self._enqueue(operation, done, deadline_s)
         pending = self._unsent[-1]
         pending.fallback, pending.is_submitted = fallback, True

@@ -152,10 +152,11 @@ def test_put_moves_from_a_node_that_is_cut_off(node):
     assert (world.bodies, world.now_s < 10) == ([0], True)
 
 
-def test_worker_stays_at_a_node_without_a_leader_while_it_may_have_its_job(monkeypatch):
+@pytest.mark.parametrize("operation", [operations.Reserve(["t"]), operations.Declare("u", True)])
+def test_client_stays_at_a_node_without_a_leader_while_it_may_have_jobs(monkeypatch, operation):
     monkeypatch.setattr("raftd.client.core.core.MAX_PATIENCE_MS", 8_000)
     world = World()
-    world.call(new_put(0), operations.Reserve(["t"]))
+    world.call(new_put(0), operation)
     node = cut_off(world)
     world.run(lambda: not world.core.is_attached)
     assert 10 < world.now_s < 15
