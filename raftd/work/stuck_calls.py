@@ -30,7 +30,7 @@ class AbandonedCalls:
         self._detail = f"the function was still running {stop_timeout_s:g} s after"
         #: For each thread or task, a function that returns whether it is still stuck.
         self._checks: dict[_Runner, Callable[[], bool]] = {}
-        #: Whether `MAX_ABANDONED` of them were running at the same time, or one has hung the loop.
+        #: Whether they are too many, or block the event loop or a whole thread pool.
         self.needs_restart = False
 
     @property
@@ -43,9 +43,13 @@ class AbandonedCalls:
         log.warning("%s\n%s", description, format_stack(runner))
         self._checks = {other: check for other, check in self._checks.items() if check()}
         self._checks[runner] = is_stuck
-        if len(self._checks) >= MAX_ABANDONED and not self.needs_restart:
+        if len(self._checks) >= MAX_ABANDONED:
+            self.request_restart(f"{MAX_ABANDONED} functions have not returned")
+
+    def request_restart(self, reason: str) -> None:
+        if not self.needs_restart:
             self.needs_restart = True
-            log.error("%d functions have not returned; %s", MAX_ABANDONED, RESTART_ADVICE)
+            log.error("%s; %s", reason, RESTART_ADVICE)
 
 
 def list_frames(runner: _Runner) -> list[FrameType]:

@@ -18,7 +18,7 @@ from raftd.testing import make_async_job, make_job
 from raftd.work import signals, supervisor
 from raftd.work.commands.runner import CommandRunner
 from raftd.work.outcome import Attempt
-from raftd.work.runners.executor import AttemptExecutor
+from raftd.work.runners.executor import PoolCalls
 from raftd.work.startup import launch
 from raftd.work.tracebacks import sanitize_traceback
 
@@ -114,14 +114,23 @@ def test_async_function_that_returns_a_coroutine_fails():
     assert "coroutine object that will never be run" in str(attempt.error)
 
 
+def run_in_threads(count, function, *arguments):
+    """Return the results or exceptions of `count` calls in the default pool of a worker."""
+
+    async def run():
+        PoolCalls(asyncio.get_running_loop(), count)
+        calls = [asyncio.to_thread(function, *arguments) for _ in range(count)]
+        return await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), 20)
+
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        return runner.run(run())
+
+
 def test_each_running_job_can_have_a_thread():
     barrier = threading.Barrier(50, timeout=10)
-    with AttemptExecutor(barrier.parties) as executor:
-        calls = [executor.submit(barrier.wait) for _ in range(barrier.parties)]
-    assert [call.exception() for call in calls] == [None] * barrier.parties
+    assert set(run_in_threads(barrier.parties, barrier.wait)) == set(range(barrier.parties))
 
 
 def test_stop_iteration_in_a_thread_becomes_an_error_that_a_task_can_receive():
-    with AttemptExecutor(1) as executor:
-        error = executor.submit(next, iter(())).exception()
+    [error] = run_in_threads(1, next, iter(()))
     assert (type(error), type(error.__cause__)) == (RuntimeError, StopIteration)

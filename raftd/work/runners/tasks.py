@@ -11,11 +11,11 @@ from functools import partial
 
 from raftd.errors import RaftdError
 from raftd.work.bridge import BridgedJob
-from raftd.work.control import start_daemon
+from raftd.work.control import CHECK_INTERVAL_S, start_daemon
 from raftd.work.lifecycle import Lifecycle, Phase
 from raftd.work.options import EXIT_TIMEOUT_S, Functions, exit_later, is_async
 from raftd.work.outcome import Attempt
-from raftd.work.runners.executor import AttemptExecutor
+from raftd.work.runners.executor import PoolCalls
 from raftd.work.runners.watchdog import Watchdog
 
 #: Seconds that a task has to end after it was cancelled for the second time.
@@ -36,12 +36,11 @@ class TaskRunner:
         self._thread_id = threading.get_ident()
         self._is_exiting = self._is_take_pending = False
         self.watchdog = Watchdog(loop, lifecycle, all(map(is_async, functions.values())))
-        self._executor = AttemptExecutor(lifecycle.options.concurrency)
-        loop.set_default_executor(self._executor)
+        self._pool_calls = PoolCalls(loop, lifecycle.options.concurrency)
 
     @property
     def has_stuck_calls(self) -> bool:
-        return self.watchdog.is_blocked or self._executor.has_interrupted_calls
+        return self.watchdog.is_blocked or self._pool_calls.has_interrupted_calls
 
     def take_jobs(self) -> None:
         """Have the loop start the jobs that have arrived, while slots are free."""
@@ -121,9 +120,22 @@ class TaskRunner:
 
     def _abandon(self, attempt: Attempt) -> None:
         """Stop waiting for the task and the threads of an attempt, if they are still running."""
-        self._executor.abandon_threads(attempt, self._lifecycle.abandoned)
+        self._pool_calls.abandon_threads(attempt, self._lifecycle.abandoned)
         if (task := attempt.task) and self._lifecycle.end(attempt, has_returned=False):
             self._lifecycle.abandoned.add(attempt, task, lambda: not task.done())
+        if self._pool_calls.find_stuck_pools():
+            self._lifecycle.abandoned.request_restart("all threads of an executor are stuck")
+            self._lifecycle.stop()
+            self._release_blocked()
+
+    def _release_blocked(self) -> None:
+        """Until the process exits, release the jobs that would wait for a stuck pool."""
+        self._lifecycle.control.call_later(CHECK_INTERVAL_S, self._release_blocked)
+        blocked = self._pool_calls.find_blocked_jobs()
+        for attempt in self._lifecycle.find_tasks():
+            if attempt.job in blocked and attempt.job.is_held:
+                self._lifecycle.release(attempt)
+                self._call_soon(attempt.interrupt, "the worker is stopping")
 
 
 def run_loop(loop: asyncio.AbstractEventLoop, control: Callable[[], int]) -> int:

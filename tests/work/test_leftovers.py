@@ -1,0 +1,76 @@
+"""The threads and variables that an attempt leaves behind must not disable later jobs."""
+
+from __future__ import annotations
+
+import pytest
+
+HANDLERS = """
+import asyncio, fcntl, logging
+from concurrent.futures import ThreadPoolExecutor
+from asgiref.sync import sync_to_async
+from raftd.work import Retry, Snooze
+from tasks import note, work
+
+async def query(job):
+    note("awaiting " + job.text)
+    await sync_to_async(work)(job)
+
+pool = ThreadPoolExecutor(2)
+
+async def use_pool(job):
+    await asyncio.get_running_loop().run_in_executor(pool, work, job)
+
+def lock(job):
+    file = open("lock", "w")
+    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    note("locked")
+    if job.text == "return":
+        return file
+    if job.text == "snooze":
+        raise Snooze(600)
+    try:
+        1 / 0
+    except ZeroDivisionError as error:
+        if job.text == "retry":
+            raise Retry(600, error)
+        raise
+
+async def lock_async(job):
+    return lock(job)
+
+def read_locals(record):
+    if record.exc_info:
+        note(f"locals {'job' in record.exc_info[2].tb_frame.f_locals}")
+    return True
+
+logging.getLogger("raftd.work").addFilter(read_locals)
+"""
+
+
+@pytest.fixture(autouse=True)
+def handlers(queue, workers):
+    (workers.directory / "handlers.py").write_text(HANDLERS)
+    queue.set_policy(workers.tube, {"max_attempts": 1, "retain_s": 600})
+
+
+def test_process_is_replaced_if_the_only_thread_of_asgiref_is_stuck(queue, workers):
+    stuck, healthy = queue.put_many(workers.tube, ["wait forever", "healthy"])
+    process = workers.start("handlers:query", "--stop-timeout", "0", "--grace", "600")
+    workers.wait_for("begun wait forever")
+    queue.cancel(stuck)
+    assert queue.wait(healthy, 10).outcome == "done"
+    log = workers.stop(process)[1]
+    assert f"job {stuck} in tube {workers.tube}: abandoned, " in log
+    assert f"job {healthy} in tube {workers.tube}: released " in log
+    assert "all threads of an executor are stuck; exiting with status 75" in log
+
+
+def test_process_continues_while_a_pool_has_a_free_thread(queue, workers):
+    stuck = queue.put(workers.tube, "wait forever")
+    process = workers.start("handlers:use_pool", "--stop-timeout", "0")
+    workers.wait_for("begun wait forever")
+    queue.cancel(stuck)
+    log = process.read_until(": abandoned, ")
+    assert queue.wait(queue.put(workers.tube, "healthy"), 20).outcome == "done"
+    workers.note("go forever")
+    assert "status 75" not in log + workers.stop(process)[1]
