@@ -111,7 +111,7 @@ async def _run_job(job: _ObservedJob, handler: JobFunction, raise_errors: bool) 
     else:
         attempt.call(handler)
     attempt.conclude(retry_delay_s=0)
-    attempt.log_outcome(_commit(attempt), with_traceback=False)
+    attempt.log_outcome(_commit(attempt))
     error = attempt.error
     is_stopped = isinstance(error, asyncio.CancelledError) and (job.lost or job.cancelled)
     is_expected = is_stopped or isinstance(error, VERDICTS)

@@ -114,6 +114,8 @@ class Lifecycle:
         """Report an attempt that has ended or is abandoned. Return False if this is too late."""
         if has_moved := self.move(attempt, Phase.REPORTING):
             attempt.conclude(self.options.retry_delay_s, has_returned)
+            if self.options.log_tracebacks and attempt.outcome.name == "failed":
+                attempt.logged_error = attempt.error
             self._report(attempt)
         return has_moved
 
@@ -132,12 +134,19 @@ class Lifecycle:
             self.release(attempt)
 
     def _report(self, attempt: Attempt) -> None:
-        """Send the outcome, and free the slot. The next job does not wait for the commit."""
+        """Send the outcome, and free the slot. The next job does not wait for the commit.
+
+        A logged exception keeps the function's variables alive, so the next job waits for the log.
+        """
+        waits_for_log = attempt.logged_error is not None
+        attempt.forget_call()
         self._heartbeat.remove_call(attempt)
         attempt.reservation.has_slot = False
         self.source.check_memory()
         self._send(attempt)
         self.source.return_credit(attempt)
+        if waits_for_log:
+            return
         if self.control.events.qsize() + len(self._log_writer) < _MAX_UNLOGGED:
             self.source.free_slot()
         else:
@@ -161,9 +170,12 @@ class Lifecycle:
         elif attempt.drop_result(problem):
             attempt.job.delete(wait=False)
         elif self._phases.pop(attempt, None):
-            log_outcome = partial(attempt.log_outcome, problem, self.options.log_tracebacks)
+            has_slot = attempt.logged_error is not None
+            log_outcome = partial(attempt.log_outcome, problem)
             if attempt.context.run(log_outcome) if attempt.context else log_outcome():
                 self._failures.add(attempt.job)
+            if has_slot:
+                self._log_writer.post(self.source.free_slot)
             self.source.job_ended(attempt)
             if (reservation := attempt.reservation).repeats_delete:
                 reservation.on_finished = None  # a reference cycle would keep the body in memory

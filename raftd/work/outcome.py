@@ -97,7 +97,10 @@ class Attempt:
         #: The function's return value, or its exception.
         self.value: object = None
         self.error: BaseException | None = None
+        #: The exception whose traceback `log_outcome` logs.
+        self.logged_error: BaseException | None = None
         self.outcome = AttemptOutcome("failed")
+        self._traceback = ""
         #: The task of an `async def` function, while that function runs.
         self.task: asyncio.Task[object] | None = None
         #: The variables of an `async def` function that has ended, for the filters of the log.
@@ -112,7 +115,7 @@ class Attempt:
         self.is_given_up = False
         self._result = b""
         #: Why the return value is not stored.
-        self._result_problem: BaseException | None = None
+        self._result_problem = ""
         #: Whether the function has finished the job, even if it has raised an exception since.
         self.is_job_finished = False
         #: Number of deletes that were rejected because there was no room for the result.
@@ -218,6 +221,14 @@ class Attempt:
                 self._encode_result()
         if self.reservation.lacks_room and self.outcome.name == "failed" and not job.timed_out:
             self.outcome = msgspec.structs.replace(self.outcome, name="postponed")
+        if self.outcome.name not in ("done", "snoozed", "cancelled"):
+            self._traceback = self._format_traceback()
+        if isinstance(error := self.outcome.error, BaseException):
+            self.outcome = msgspec.structs.replace(self.outcome, error=describe_error(error))
+
+    def forget_call(self) -> None:
+        """Free the function's value and local variables, which can hold locks or much memory."""
+        self.value = self.error = None
 
     def _time_limit_exceeded(self) -> None:
         error = f"the time limit of {self.job.time_limit:g} s was exceeded"
@@ -232,7 +243,7 @@ class Attempt:
             else:
                 self._result = msgspec.json.encode(self.value)
         except Exception as problem:  # encoding can run application code
-            self._result_problem = problem
+            self._result_problem = describe_error(problem)
 
     def report(self, wait: bool) -> None:
         """Report the outcome, unless the function has finished the job. Raises RaftdError."""
@@ -262,8 +273,7 @@ class Attempt:
                     wait=wait,
                 )
 
-    @property
-    def _traceback(self) -> str:
+    def _format_traceback(self) -> str:
         if isinstance(self.error, CommandFailed):
             return self.error.output
         return arguments.traceback(self.outcome.error) or arguments.traceback(self.error or "")
@@ -283,15 +293,15 @@ class Attempt:
         """Return whether the cluster has rejected the result. If so, delete the job without it."""
         if not (self._result and isinstance(problem, Refused)):
             return False
-        self._result, self._result_problem = b"", problem
+        self._result, self._result_problem = b"", describe_error(problem)
         return True
 
-    def log_outcome(self, problem: RaftdError | None, with_traceback: bool) -> bool:
+    def log_outcome(self, problem: RaftdError | None) -> bool:
         """Log the committed outcome, or the `problem` that prevented it from being committed.
 
         Return whether the cluster may have counted a failed attempt.
         """
-        job = self.job
+        job, traceback, self.logged_error = self.job, self.logged_error, None
         if self.is_given_up:
             self.log_interruption(is_released=problem is None)
             return False
@@ -302,13 +312,12 @@ class Attempt:
             self.warn(f"{name}, but not reported to the cluster, so the job may run again", problem)
             return False
         level = logging.INFO if name in ("done", "snoozed", "cancelled") else logging.WARNING
-        if self._result_problem is not None and name == "done":
-            detail = f"the return value was not stored: {describe_error(self._result_problem)}"
+        if self._result_problem and name == "done":
+            detail = f"the return value was not stored: {self._result_problem}"
             level = logging.INFO if job.tube in _warned_tubes else logging.WARNING
             _warned_tubes.add(job.tube)
         if log.isEnabledFor(level):
             event = "finished by the function" if self.is_job_finished and name == "done" else name
-            traceback = self.error if with_traceback and name == "failed" else None
             log.log(level, self.describe(event, detail), exc_info=traceback)
         return name in ("failed", "postponed") and not (job.cancelled or self.is_job_finished)
 

@@ -74,3 +74,14 @@ def test_process_continues_while_a_pool_has_a_free_thread(queue, workers):
     assert queue.wait(queue.put(workers.tube, "healthy"), 20).outcome == "done"
     workers.note("go forever")
     assert "status 75" not in log + workers.stop(process)[1]
+
+
+@pytest.mark.parametrize("flags", [(), ("--traceback",)])
+@pytest.mark.parametrize("name", ["lock", "lock_async"])
+def test_variables_of_a_function_are_freed_before_the_next_job(name, flags, queue, workers):
+    bodies = ["raise", "retry", "snooze", "return", "raise"]
+    queue.put_many(workers.tube, bodies)
+    process = workers.start(f"handlers:{name}", "--prefetch", "5", *flags)
+    log = process.read_until(f"job {queue.put(workers.tube, 'raise')} in tube")
+    assert workers.notes().count("locked") == len(bodies) + 1, log
+    assert workers.notes().count("locals True") == (4 if flags else 0)

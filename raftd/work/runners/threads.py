@@ -43,6 +43,7 @@ class ThreadRunner:
                     continue
                 attempt.call(self._functions[attempt.job.tube])
                 if not lifecycle.end(attempt):
+                    lifecycle.control.post(attempt.forget_call)  # that thread may be reading it
                     break  # this thread was replaced, or the worker is stopping
         except BaseException as error:  # losing a thread is fatal
             lifecycle.errors.append(error)
