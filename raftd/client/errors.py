@@ -121,6 +121,6 @@ def describe_error(error: BaseException | str) -> str:
         name = f"{kind.__module__}.{kind.__qualname__}"
     try:
         text = error if isinstance(error, str) else f"{name}: {error}".removesuffix(": ")
-    except Exception:  # the exception's __str__ can fail
+    except BaseException:  # the exception's __str__ can fail, or call sys.exit
         text = name
     return text.encode(errors="backslashreplace").decode()

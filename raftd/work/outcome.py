@@ -242,7 +242,7 @@ class Attempt:
                 self._result = bytes(self.value)
             else:
                 self._result = msgspec.json.encode(self.value)
-        except Exception as problem:  # encoding can run application code
+        except BaseException as problem:  # encoding can run application code
             self._result_problem = describe_error(problem)
 
     def report(self, wait: bool) -> None:

@@ -53,3 +53,11 @@ def test_exit_status_of_a_function_does_not_stop_the_worker(status, processes, q
     wait_for(lambda: queue.peek(bad).state == "buried", 20, "the job is buried")
     assert queue.wait(queue.put(workers.tube, "1"), 20).outcome == "done"
     assert workers.stop(process)[0] == 0
+
+
+def test_exception_whose_message_calls_exit_fails_only_its_job(queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1, "retain_s": 600})
+    error = "type('Exiting', (Exception,), {'__str__': lambda self: sys.exit()})"
+    bad, healthy = queue.put_many(workers.tube, [f"(_ for _ in ()).throw({error})", "1"])
+    workers.run_burst("tasks:evaluate")
+    assert (queue.peek(bad).error, queue.result(healthy).outcome) == ("Exiting", "done")
