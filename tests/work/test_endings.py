@@ -61,3 +61,12 @@ def test_exception_whose_message_calls_exit_fails_only_its_job(queue, workers):
     bad, healthy = queue.put_many(workers.tube, [f"(_ for _ in ()).throw({error})", "1"])
     workers.run_burst("tasks:evaluate")
     assert (queue.peek(bad).error, queue.result(healthy).outcome) == ("Exiting", "done")
+
+
+def test_worker_runs_with_a_closed_standard_output(queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1, "retain_s": 600})
+    job = queue.put(workers.tube, "os.path.samestat(os.fstat(1), os.stat(os.devnull))")
+    setup = "import os, sys; os.close(1); sys.stdout = None"
+    status, log = workers.wait(workers.start_after(setup, "tasks:evaluate", "--burst"))
+    assert status == 0, log
+    assert queue.result(job).text == "true"

@@ -111,6 +111,7 @@ def launch(
                 error.show()
                 return error.exit_code
 
+    _open_closed_streams()
     if not _needs_supervisor(processes, options, is_embedded):
         raise SystemExit(_run(options, names, command, None))
     from raftd.work.reserving.postponed_steps import create_journal
@@ -119,6 +120,15 @@ def launch(
     if options.is_burst:
         options = replace(options, burst_journal=create_journal())
     raise SystemExit(Processes(processes, run_child, options).run())
+
+
+def _open_closed_streams() -> None:
+    """Open closed standard streams as the null device, before sockets take their descriptors."""
+    for name in ("stdin", "stdout", "stderr"):
+        if getattr(sys, name) is None:
+            stream = open(os.devnull, "r+", errors="replace")  # noqa: SIM115 - it stays open
+            os.set_inheritable(stream.fileno(), True)
+            setattr(sys, name, stream)
 
 
 def _needs_supervisor(processes: int, options: WorkOptions, is_embedded: bool) -> bool:
