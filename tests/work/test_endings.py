@@ -70,3 +70,11 @@ def test_worker_runs_with_a_closed_standard_output(queue, workers):
     status, log = workers.wait(workers.start_after(setup, "tasks:evaluate", "--burst"))
     assert status == 0, log
     assert queue.result(job).text == "true"
+
+
+def test_background_process_of_a_command_causes_no_error_at_the_exit(queue, workers):
+    queue.put(workers.tube, "")
+    command = "sh -c 'sleep 10 &'"
+    _, log = workers.wait(workers.start_after("pass", "--exec", command, "--burst"))
+    assert ": done, " in log
+    assert "Traceback" not in log

@@ -66,6 +66,7 @@ class CommandRunner:
         may_retain = policy is None or policy.retain_s is not None
         with self._guard.watch() as tree:
             process = await self._run(job, tree, may_retain)
+        process.closing = asyncio.create_task(process.close_at_exit())
         with suppress(asyncio.CancelledError):  # only the exit status counts now
             with suppress(TimeoutError):
                 async with asyncio.timeout(_OUTPUT_TIMEOUT_S):
@@ -175,6 +176,7 @@ class _Process(asyncio.SubprocessProtocol):
         self.exited = asyncio.Event()
         #: Set when the process has exited and all its pipes are closed.
         self.closed = asyncio.Event()
+        self.closing: asyncio.Task[None] | None = None
         self.status = 0
         #: Standard output, until it is too large for any result, and the end of standard error.
         self.output = bytearray()
@@ -217,6 +219,13 @@ class _Process(asyncio.SubprocessProtocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._transport.close()
         self.closed.set()
+
+    async def close_at_exit(self) -> None:
+        """Close the pipes that background processes keep open, before the event loop is closed."""
+        try:
+            await self.closed.wait()
+        finally:
+            self._transport.close()
 
     async def kill(self) -> None:
         with suppress(ProcessLookupError):
