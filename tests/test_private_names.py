@@ -37,6 +37,12 @@ USED = [
     ),
     ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
     ("raftd.pki.handshake", "ssl:SSLObject", ("_sslobj",)),
+    ("raftd.work.runners.executor", "asyncio:BaseEventLoop", ("_default_executor",)),
+    (
+        "raftd.work.runners.executor",
+        "concurrent.futures:ThreadPoolExecutor",
+        ("_max_workers", "_shutdown"),
+    ),
     ("raftd.work.startup.launch", "queue", ("_PySimpleQueue",)),
     ("raftd.client.drivers.mailbox", "_thread:RLock", ("_is_owned",)),
     (

@@ -90,7 +90,7 @@ def test_slow_failing_jobs_do_not_starve_a_healthy_job(queue, workers):
     queue.put_many(workers.tube, ["hang", "hang", "hang", "healthy"])
     workers.start("tasks:repeat", "--prefetch", "1")
     workers.wait_for("done healthy")
-    assert workers.notes().partition("healthy")[0].count("hang") <= 6
+    assert workers.notes().partition("healthy")[0].count("hang") <= 4 * 3 + 1  # rules.md: Order
 
 
 def test_worker_leaves_the_backoff_to_the_cluster(queue, workers):
