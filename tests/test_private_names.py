@@ -8,6 +8,7 @@ listed, too.
 from __future__ import annotations
 
 import ast
+import dis
 import importlib
 import inspect
 import re
@@ -134,7 +135,8 @@ def find_class_names(class_):
     found = set(dir(class_))
     for base in getattr(class_, "__mro__", ()):
         for method in filter(inspect.isfunction, vars(base).values()):
-            found |= set(method.__code__.co_names) - method.__globals__.keys()
+            steps = dis.get_instructions(method)
+            found |= {step.argval for step in steps if step.opname.endswith(("_ATTR", "_METHOD"))}
             found |= set(method.__code__.co_consts)
     return found
 
