@@ -54,7 +54,11 @@ def _retries_stop_yielding_before_the_worker_asks(original: Any) -> Any:
 
 @mutant("urgent job uses up the turn that retries owe", turns, "job_reserved")
 def _urgent_job_uses_up_the_turn(original: Any) -> Any:
-    return lambda job: (original(job), setattr(job.tube, "owes_turn", False))
+    def job_reserved(job: Any) -> None:
+        original(job)
+        job.tube.owes_turn = False
+
+    return job_reserved
 
 
 @mutant("urgent retry starves less urgent retries", turns, "_find_retry")
