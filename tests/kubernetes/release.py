@@ -128,6 +128,8 @@ class Release:
         self.follow("Drain a machine", {"MACHINE": self._choose_pod()[1]})
 
     def scale(self):
+        leap = "helm upgrade raftd ./chart --values values.yaml --set replicas=7"
+        assert "set replicas to 5 first" in self.namespace.try_run(leap).stderr
         for count in (5, 3):
             self._change(replicas=count)
             self.namespace.wait_for_voters(count)
