@@ -14,7 +14,8 @@ Read the files in this order:
 3. `batch.py`: the messages of `Producer.batch`.
 4. `bindings.py`: the lookup of an exchange's bindings.
 5. `routes.py`: the declarations that a publisher repeats in a new session.
-6. `transport.py`: the connection, and the wait for messages.
+6. `events.py`: monitoring events, which must not block a worker.
+7. `transport.py`: the connection, and the wait for messages.
 """
 
 from __future__ import annotations

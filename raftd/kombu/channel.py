@@ -64,6 +64,7 @@ from raftd.client.core.core import Core
 from raftd.client.internal import SessionKey
 from raftd.kombu.batch import PublishBatch
 from raftd.kombu.bindings import read_bindings, warn_of_hidden_bindings
+from raftd.kombu.events import EventSender
 from raftd.kombu.messages import (
     Fields,
     encode_message,
@@ -143,6 +144,7 @@ class Channel(virtual.Channel):
         self._subscribed_prefetch = 0  # the part of the prefetch count that the subscription has
         self._reports: dict[str, AttemptReport] = {}  # for these jobs, by delivery tag
         self._is_refused = False  # whether the channel pauses after a refused subscription
+        self._events = EventSender()
 
     @property
     def _client(self) -> Client:
@@ -187,8 +189,21 @@ class Channel(virtual.Channel):
         batch: PutBatch | None = None,
         **options: Any,
     ) -> None:
-        if exchange in event_exchanges and self._client.last_error:
-            return  # monitoring events must not block the worker while no node is reachable
+        timeout_s = self._find_timeout(options.get("timeout"))
+        if exchange in event_exchanges:
+            send = partial(self._publish, message, exchange, routing_key, batch)
+            self._events.send(self._client, send, timeout_s)
+        else:
+            self._publish(message, exchange, routing_key, batch, timeout_s)
+
+    def _publish(
+        self,
+        message: Fields,
+        exchange: str,
+        routing_key: str,
+        batch: PutBatch | None,
+        timeout_s: float | None,
+    ) -> None:
         self._inplace_augment_message(message, exchange, routing_key)
         move_options_to_headers(message)
         # kombu retries a publish with the same properties. The key prevents a duplicate.
@@ -202,7 +217,7 @@ class Channel(virtual.Channel):
         ]
         level = self._get_message_priority(message)
         body = encode_message(message)
-        timeout_s, client = self._find_timeout(options.get("timeout")), self._client
+        client = self._client
         route = partial(self._route, timeout_s, exchange, routing_key, is_event(message))
         queues = persist(client, route) if exchange else self._lookup(exchange, routing_key)
         tubes = sorted({to_tube(queue or "") for queue in queues})
@@ -257,11 +272,13 @@ class Channel(virtual.Channel):
         """Return the queues that receive a message."""
         while True:
             self._declare_again(timeout_s, exchange)
-            queues = self._find_queues(exchange, routing_key, is_optional)
+            queues = self._find_queues(timeout_s, exchange, routing_key, is_optional)
             if not self._find_outdated(exchange):  # the lookup can start a new session
                 return queues
 
-    def _find_queues(self, exchange: str, routing_key: str, is_optional: bool) -> list[str | None]:
+    def _find_queues(
+        self, timeout_s: float | None, exchange: str, routing_key: str, is_optional: bool
+    ) -> list[str | None]:
         """Return the bound queues.
 
         Raises NotAuthorized if no queue is found and a binding can be hidden from the user, unless
@@ -269,7 +286,7 @@ class Channel(virtual.Channel):
         """
         kind_name = self.state.exchanges.get(exchange, {}).get("type", "direct")
         if exchange and kind_name in self.exchange_types:  # nothing is bound to other types
-            table, rights = self._read_table(exchange)
+            table, rights = self._read_table(timeout_s, exchange)
             kind = self.typeof(exchange)
             queues = list(kind.lookup(table, exchange, routing_key, None))
             key = routing_key if kind.type == "direct" else None
@@ -573,13 +590,14 @@ class Channel(virtual.Channel):
     @as_operational_errors()
     def get_table(self, exchange: str) -> list[tuple[str, object, str]]:
         """Return the bindings of an exchange. Log a warning if others can be hidden."""
-        table, rights = self._read_table(exchange)
+        table, rights = self._read_table(self._find_timeout(), exchange)
         if gap := rights.find_gap(binding_prefix(exchange)):
             warn_of_hidden_bindings(exchange, gap)
         return table
 
-    def _read_table(self, exchange: str) -> tuple[list[tuple[str, object, str]], ReadRights]:
-        timeout_s = self._find_timeout()
+    def _read_table(
+        self, timeout_s: float | None, exchange: str
+    ) -> tuple[list[tuple[str, object, str]], ReadRights]:
         bindings, rights = read_bindings(self._client, exchange, timeout_s)
         prepare = self.typeof(exchange).prepare_bind
         return [prepare(queue, exchange, key, {}) for key, queue in bindings], rights
