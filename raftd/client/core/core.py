@@ -25,14 +25,11 @@ from raftd.client.errors import Unreachable
 from raftd.client.retry import Retry
 from raftd.client.url import HostPort
 from raftd.errors import RaftdError
-from raftd.limits import MAX_PATIENCE_MS
 from raftd.schema import operations
 from raftd.schema import replies as r
 
 #: Seconds to wait for a node to confirm the end of the session.
 END_TIMEOUT_S = 2.0
-#: Seconds after which a client leaves a node that knows no leader. Elections are shorter.
-_LEADERLESS_S = 2.0
 
 
 class Core(Subscriptions):
@@ -108,22 +105,7 @@ class Core(Subscriptions):
     def _is_idle(self) -> bool:
         return not self._subscriptions and super()._is_idle
 
-    @property
-    def _is_cut_off(self) -> bool:
-        """Whether to leave a node without a leader, because the other nodes may have a quorum.
-
-        If they have none either, leaving puts the session at risk. A client with jobs or temporary
-        tubes therefore stays until a majority would certainly have ended its session.
-        """
-        if (leaderless_s := self._link.leaderless_s) < _LEADERLESS_S:
-            return False
-        has_jobs = self.reservations or self.has_pending_outcomes or self._has_temporary_tubes
-        return not has_jobs or leaderless_s >= MAX_PATIENCE_MS / 1000
-
     def tick(self, now_s: float) -> bool:
-        if self._is_cut_off:
-            self._link.problem = "the node knows no leader; it may have no quorum"
-            return False
         if self.is_attached:
             self._touch_due_jobs(now_s)
             self._send_progress(now_s)

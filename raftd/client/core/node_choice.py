@@ -138,7 +138,7 @@ class Nodes:
         no such target."""
         # The address in the URL may be a load balancer that leads to another node the next time.
         last_resort = self.current if not tried and self._member_count > 1 else None
-        untried = (target for target in self._rotation if target not in {*tried, self.current})
+        untried = (target for target in self.rotation if target not in {*tried, self.current})
         if (target := next(untried, last_resort)) is None:
             return False
         tried |= {target, self.current}
@@ -159,7 +159,7 @@ class Nodes:
     def choose(self, now_s: float) -> bool:
         """Set `current` for the next attempt. Return False if it has to wait for a lookup."""
         if self._needs_target and not self._is_resolving(now_s - _LOOKUP_WAIT_S):
-            self.current = self._planned.pop(0) if self._planned else self._rotation[0]
+            self.current = self._planned.pop(0) if self._planned else self.rotation[0]
             self._needs_target = False
         return not self._needs_target
 
@@ -189,7 +189,7 @@ class Nodes:
         return ip
 
     @property
-    def _rotation(self) -> list[Target]:
+    def rotation(self) -> list[Target]:
         """All targets, starting after the current target."""
         targets = self.targets
         start = targets.index(self.current) + 1 if self.current in targets else 0

@@ -22,6 +22,7 @@ from typing import TypeVar
 import msgspec
 
 from raftd.client.core.connection import Link
+from raftd.client.core.leader_search import LeaderWatch
 from raftd.client.core.leader_shortcut import Shortcut
 from raftd.client.core.node_choice import Nodes, Target
 from raftd.client.core.waits import PendingWaits
@@ -198,7 +199,6 @@ class Requests(ABC):
         self._last_id = 0
         self._order = count()
         self._drain_rejection: w.Failed | None = None  # set until the client moves or gives up
-        self._has_temporary_tubes = False  # at any time; they end with the session
         self._unsent: deque[_PendingOperation] = deque()
         #: Operations in flight by id, except blocking reserves, which are in `_waiting`.
         self._in_flight: OrderedDict[int, _PendingOperation] = OrderedDict()
@@ -228,6 +228,11 @@ class Requests(ABC):
     def nodes(self) -> Nodes:
         """The known nodes. The driver connects to `nodes.current`."""
         return self._link.nodes
+
+    @property
+    def leader_watch(self) -> LeaderWatch:
+        """The source of the searches that the driver runs."""
+        return self._link.leader_watch
 
     @property
     def address(self) -> HostPort:
@@ -480,9 +485,6 @@ class Requests(ABC):
             done(result)
         if self._decide_to_move(now_s):
             return False
-        if self.is_attached and self._job_waits.is_node_cut_off(now_s) and self.nodes.has_others:
-            self._link.problem = "the node does not answer waits; it may have no quorum"
-            return False
         self._send(now_s)
         self._send_touches(now_s)
         return self._link.tick(now_s)
@@ -537,8 +539,6 @@ class Requests(ABC):
         if self.is_closed:
             done(Unreachable("the client is closed"))
             return
-        if type(operation) is operations.Declare and operation.temporary:
-            self._has_temporary_tubes = True
         self._enqueue(operation, done, deadline_s)
         pending = self._unsent[-1]
         pending.fallback, pending.is_submitted = fallback, True

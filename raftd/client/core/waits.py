@@ -1,8 +1,7 @@
 """Waits for the end of jobs, without I/O.
 
-A wait is a series of short requests. Each starts with a read, which a node without a quorum cannot
-answer, so the client can detect such a node and leave it. A node holds a limited number of requests
-per connection. The waits beyond that limit poll, until an earlier wait ends and makes room.
+A wait is a series of short requests. A node holds a limited number of requests per connection. The
+waits beyond that limit poll, until an earlier wait ends and makes room.
 """
 
 from __future__ import annotations
@@ -19,8 +18,6 @@ from raftd.wire import client as w
 
 #: Seconds for which a node holds a request, and between the polls of a wait.
 _SLICE_S = 3.0
-#: Seconds without any reply to a pending request after which the node counts as cut off.
-_CUT_OFF_S = _SLICE_S + 3.0
 #: Maximum number of pending polls, and of requests that the node holds.
 _MAX_POLLS = 64
 _MAX_HELD = MAX_WAITS - _MAX_POLLS
@@ -53,7 +50,6 @@ class PendingWaits:
         self._idle: deque[_Wait] = deque()  # between two polls
         self._held: dict[int, _Wait] = {}  # by request id
         self._polls: dict[int, _Wait] = {}
-        self._silent_since_s = 0.0
 
     def add(self, job: w.Awaited, until_s: float, deadline_s: float, done: _Done) -> None:
         self.active[done] = wait = _Wait(job, until_s, deadline_s, done)
@@ -72,14 +68,6 @@ class PendingWaits:
         self._held.clear()
         self._polls.clear()
 
-    def is_node_cut_off(self, now_s: float) -> bool:
-        """Return whether the node has stopped answering waits. It may still answer pings."""
-        return bool(self.active and self._is_waiting and now_s > self._silent_since_s + _CUT_OFF_S)
-
-    @property
-    def _is_waiting(self) -> bool:
-        return bool(self._held or self._polls)
-
     def take_requests(self, new_id: Callable[[], int], now_s: float) -> Iterator[w.WaitRequest]:
         """Yield the requests to send now."""
         while True:
@@ -91,8 +79,6 @@ class PendingWaits:
             else:
                 return
             if wait.done in self.active:
-                if not self._is_waiting:
-                    self._silent_since_s = now_s
                 id = new_id()
                 (self._held if has_room else self._polls)[id] = wait
                 slice_s = max(0.0, min(_SLICE_S, wait.until_s - now_s)) if has_room else 0.0
@@ -107,7 +93,6 @@ class PendingWaits:
         wait = (self._held if was_held else self._polls).pop(id, None)
         if wait is None:
             return False
-        self._silent_since_s = now_s
         if wait.done not in self.active:
             return True
         is_pending = isinstance(reply, w.Waited) and reply.outcome == "pending"

@@ -28,6 +28,7 @@ from raftd.client.core.pending_requests import Done, ignore
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.credentials import parse_credentials
 from raftd.client.drivers.resolver import start_lookup
+from raftd.client.drivers.search import start_search
 from raftd.client.errors import NO_ROOM_ERRORS
 from raftd.client.retry import Duration, Retry, to_seconds
 from raftd.client.tls import TlsFiles, parse_tls_files
@@ -116,6 +117,7 @@ class Driver(ABC):
             self._check_tls(self._tls)
             self._tls = TlsFiles(*(path and to_absolute(path) for path in self._tls))
         self._credentials = parse_credentials(url_or_default(url))
+        self.core.leader_watch.start_search = partial(start_search, self._tls, self._credentials)
         self._timeout_s = timeout
         self._background_calls = 0  # number of pending calls with `wait=False`
         self._interrupted_ids: deque[int] = deque(maxlen=MAX_CREDIT)  # of recent `with` blocks

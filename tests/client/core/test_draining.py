@@ -19,6 +19,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.server.native.operations import DRAINING
 from raftd.testing.local_cluster import wait_for
+from raftd.wire import client as w
 from tests.client.core.harness import Peer
 from tests.client.variants import VARIANTS
 from tests.processes.secure import SecureCluster
@@ -39,11 +40,17 @@ class World:
         self.listener = None
         self.now_s = 0.0
         self.results = []
+        self.core.leader_watch.start_search = self.search
         self.run(lambda: self.core.is_attached)
 
     @property
     def node(self):
         return self.core.address[1]
+
+    def search(self, search):
+        cluster = self.listeners.cluster
+        search.found = next((one for one in search.targets if cluster[one.port].raft.leader), None)
+        search.is_running = False
 
     def drain(self, *nodes):
         for node, context in self.listeners.context.items():
@@ -62,7 +69,7 @@ class World:
     def run(self, is_done):
         core = self.core
         while not is_done():
-            assert self.now_s < 60
+            assert self.now_s < 80
             if core.wants_connection(self.now_s):
                 self.listener = self.listeners.client(self.node)
                 core.connected(self.now_s)
@@ -152,16 +159,40 @@ def test_put_moves_from_a_node_that_is_cut_off(node):
     assert (world.bodies, world.now_s < 10) == ([0], True)
 
 
-@pytest.mark.parametrize("operation", [operations.Reserve(["t"]), operations.Declare("u", True)])
-def test_client_stays_at_a_node_without_a_leader_while_it_may_have_jobs(monkeypatch, operation):
-    monkeypatch.setattr("raftd.client.core.core.MAX_PATIENCE_MS", 8_000)
+def start_activity(world, activity):
+    if activity == "read":
+        world.core.read(lambda id: w.JobRequest(id, 1), world.now_s, 99, world.results.append)
+    elif activity == "wait":
+        world.core.wait(1, world.now_s, 99, 99, world.results.append)
+
+
+@pytest.mark.parametrize("activity", ["none", "read", "wait"])
+def test_worker_leaves_a_node_that_is_cut_off(activity):
     world = World()
-    world.call(new_put(0), operation)
+    world.call(new_put(0), operations.Reserve(["t"]))
     node = cut_off(world)
-    world.run(lambda: not world.core.is_attached)
-    assert 10 < world.now_s < 15
-    world.run(lambda: world.core.is_attached)
-    assert (world.node != node, world.core.reservations) == (True, {})
+    start_activity(world, activity)
+    world.run(lambda: world.core.is_attached and world.node != node)
+    assert world.now_s < 10
+
+
+@pytest.mark.parametrize(
+    ("activity", "outage_s"), [("none", 68), ("read", 15), ("wait", 15), ("puts", 15)]
+)
+def test_worker_keeps_its_connection_during_an_outage(activity, outage_s):
+    world = World()
+    world.call(new_put(0), operations.Reserve(["t"]), operations.Declare("u", True))
+    listener = world.listener
+    world.listeners.cluster.partition({1}, {2}, {3})
+    start_activity(world, activity)
+    for second in range(1, outage_s + 8):
+        if activity == "puts":
+            world.submit(new_put(second))
+        if second == outage_s:
+            world.listeners.cluster.heal()
+        world.run(lambda second=second: world.now_s >= second)
+        assert world.listener is listener
+    assert (world.core.session, len(world.core.reservations)) == (1, 1)
 
 
 def raftd(*arguments):

@@ -52,17 +52,6 @@ def test_wait_is_repeated_after_a_reconnect(session):
     assert peer.results == [DONE]
 
 
-@pytest.mark.parametrize("nodes", [1, 3])
-def test_wait_leaves_a_node_that_only_answers_pings(nodes):
-    peer = attached(nodes)
-    wait(peer)
-    stays = []
-    for _ in range(7):
-        peer.reply(0, w.Done())
-        stays.append(peer.later(1))
-    assert stays == [True] * 6 + [nodes == 1]
-
-
 def test_wait_ends_without_a_reachable_node():
     peer = attached()
     wait(peer, timeout_s=10)

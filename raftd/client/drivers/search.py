@@ -1,0 +1,60 @@
+"""The search for a node that knows a leader. `core/leader_search.py` explains its purpose."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from raftd.client.admin_connection import AdminConnection
+from raftd.client.core.leader_search import LeaderSearch
+from raftd.client.core.node_choice import Target
+from raftd.client.credentials import CredentialFiles
+from raftd.client.drivers.resolver import find_ips
+from raftd.client.tls import TlsFiles
+from raftd.errors import RaftdError
+from raftd.wire.client import Members, MembersRequest
+
+#: Seconds for each step of a request. A node may have to hash a password.
+_TIMEOUT_S = 5.0
+
+
+def start_search(tls: TlsFiles | None, credentials: CredentialFiles, search: LeaderSearch) -> None:
+    """Run a search in a daemon thread. Its connections have no session."""
+    knows_leader = partial(_knows_leader, tls, credentials, search.cluster_id)
+    try:
+        threading.Thread(
+            target=_search, args=(search, knows_leader), name="raftd search", daemon=True
+        ).start()
+    except RuntimeError:  # the interpreter is exiting, or there are too many threads
+        search.is_running = False
+
+
+def _search(search: LeaderSearch, knows_leader: Callable[[Target], bool]) -> None:
+    try:
+        search.found = next(filter(knows_leader, search.targets), None)
+    finally:
+        search.is_running = False
+
+
+def _knows_leader(
+    tls: TlsFiles | None, credentials: CredentialFiles, cluster_id: bytes, target: Target
+) -> bool:
+    try:
+        ips = [target.ip] if target.ip else find_ips(target.host)
+    except (OSError, UnicodeError):
+        return False
+    for ip in ips:
+        with (
+            suppress(RaftdError),  # a node that is unreachable or refuses the client is of no use
+            AdminConnection((target.host, target.port), _TIMEOUT_S, tls, credentials, ip) as node,
+        ):
+            reply = node.send_request(MembersRequest(1)).reply
+            if (
+                isinstance(reply, Members)
+                and reply.configuration.cluster_id == cluster_id
+                and reply.leader
+            ):
+                return True
+    return False
