@@ -333,7 +333,7 @@ class AsyncParentJob(children.ParentHandle["AsyncClient"]):
         return self._client.parent(tube, body, json=json, timeout=timeout, parent=id, **options)
 
     async def _wait_for_puts(self) -> None:
-        while self._pending:  # a flush can overtake the puts that a draining node rejects
+        if self._pending:
             await self._client._call(job_calls.flush())
 
     async def __aenter__(self) -> Self:
@@ -935,7 +935,7 @@ class AsyncClient(AsyncDriver):
 
     async def flush(self) -> None:
         """Wait until all earlier calls have taken effect, including those with `wait=False`."""
-        if not self.last_error or self._has_outcomes():
+        if self._needs_flush():
             await self._call(job_calls.flush())
 
     async def detach(self) -> None:

@@ -334,7 +334,7 @@ class ParentJob(children.ParentHandle["Client"]):
         return self._client.parent(tube, body, json=json, timeout=timeout, parent=id, **options)
 
     def _wait_for_puts(self) -> None:
-        while self._pending:  # a flush can overtake the puts that a draining node rejects
+        if self._pending:
             self._client._call(job_calls.flush())
 
     def __enter__(self) -> Self:
@@ -932,7 +932,7 @@ class Client(ThreadDriver):
 
     def flush(self) -> None:
         """Wait until all earlier calls have taken effect, including those with `wait=False`."""
-        if not self.last_error or self._has_outcomes():
+        if self._needs_flush():
             self._call(job_calls.flush())
 
     def detach(self) -> None:

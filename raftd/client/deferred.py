@@ -350,7 +350,7 @@ class TwistedParentJob(children.ParentHandle["TwistedClient"]):
 
     @as_deferred
     async def _wait_for_puts(self) -> None:
-        while self._pending:  # a flush can overtake the puts that a draining node rejects
+        if self._pending:
             await self._client._call(job_calls.flush())
 
     async def __aenter__(self) -> Self:
@@ -968,7 +968,7 @@ class TwistedClient(TwistedDriver):
     @as_deferred
     async def flush(self) -> None:
         """Wait until all earlier calls have taken effect, including those with `wait=False`."""
-        if not self.last_error or self._has_outcomes():
+        if self._needs_flush():
             await self._call(job_calls.flush())
 
     @as_deferred

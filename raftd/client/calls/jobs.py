@@ -11,7 +11,7 @@ from raftd.client import verdicts
 from raftd.client.calls import arguments
 from raftd.client.calls.arguments import Key, milliseconds, text, whole_number
 from raftd.client.calls.base import AwaitedJob, Call, Page, T, check
-from raftd.client.core.pending_requests import ignore
+from raftd.client.core.pending_requests import FLUSH, ignore
 from raftd.client.core.reservations import Reservation
 from raftd.client.errors import NotFound, Refused, StaleToken
 from raftd.client.results import FailedAttempt, JobInfo, JobResult
@@ -161,7 +161,7 @@ def _verdict_delay_ms(verdict: verdicts.Retry | verdicts.Snooze) -> int:
 
 def flush(wait_s: float = 0) -> Call[None]:
     """Return a no-op call that completes after all earlier operations."""
-    return Call(operations.Touch([(0, 0)]), r.UnchangedJobs, ignore, wait_s=wait_s)
+    return Call(FLUSH, r.UnchangedJobs, ignore, wait_s=wait_s)
 
 
 # -- read ---------------------------------------------------------------------------------------

@@ -5,7 +5,8 @@ type indicates whether the request took effect.
 
 A draining node rejects puts without applying them. The session then stops sending, waits for the
 replies to its other puts, and moves to another node. There, it sends the rejected puts in their
-original order, with new ids. They fail only after all known nodes have been tried.
+original order, with new ids. They fail only after all known nodes have been tried. Other operations
+can overtake such puts, so a flush and the close of a parent wait for the replies to earlier puts.
 """
 
 from __future__ import annotations
@@ -77,6 +78,8 @@ _OF_THE_SESSION = (
     *(*_OUTCOMES, operations.Release, operations.Touch, operations.StartJobs),
     *(operations.ReportProgress, operations.Flow, operations.StopReserving, operations.End),
 )
+#: An operation without an effect, whose reply shows that all earlier operations have ended.
+FLUSH = operations.Touch([(0, 0)])
 
 
 def ignore(result: object = None) -> None:
@@ -134,6 +137,11 @@ class _PendingOperation(msgspec.Struct, eq=False):
     @property
     def is_put(self) -> bool:
         return isinstance(self.operation, operations.Put)
+
+    @property
+    def follows_puts(self) -> bool:
+        """Whether the operation must not overtake an earlier put that is rejected and repeated."""
+        return self.operation is FLUSH or type(self.operation) is operations.CloseParents
 
     @property
     def is_outcome(self) -> bool:
@@ -368,7 +376,7 @@ class Requests(ABC):
         rejection = self._drain_rejection
         if rejection is None or self._link.awaits_members:
             return False
-        if any(pending.is_put for pending in self._in_flight.values()):
+        if self._has_puts_in_flight:
             return False
         tried = next((pending.tried for pending in self._unsent if pending.tried is not None), None)
         if tried is not None:  # otherwise, the puts have timed out or were cancelled
@@ -616,6 +624,14 @@ class Requests(ABC):
             for pending in (*self._unsent, *self._in_flight.values())
         )
 
+    @property
+    def has_pending_puts(self) -> bool:
+        return self._has_puts_in_flight or any(pending.is_put for pending in self._unsent)
+
+    @property
+    def _has_puts_in_flight(self) -> bool:
+        return any(pending.is_put for pending in self._in_flight.values())
+
     def _remove_sent(self) -> list[_PendingOperation]:
         """Remove all sent operations, and return those whose caller is still waiting."""
         sent = [pending for pending in self._sent if not pending.is_abandoned]
@@ -651,6 +667,8 @@ class Requests(ABC):
         rejected: list[tuple[Done, Refused]] = []
         while self._unsent and self._link.is_attached and len(self._in_flight) < _MAX_IN_FLIGHT:
             if self._unsent[0].needs_live_session and not self._link.check(now_s):
+                break
+            if self._in_flight and self._unsent[0].follows_puts and self._has_puts_in_flight:
                 break
             pending = self._unsent.popleft()
             if pending.can_wait and len(self._waiting) >= MAX_WAITING_RESERVES:

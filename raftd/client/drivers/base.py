@@ -272,6 +272,12 @@ class Driver(ABC):
         """Return whether a finished job would run again if the process exited now."""
         return self._background_calls > 0 or self.core.has_pending_outcomes
 
+    def _needs_flush(self) -> bool:
+        """Return whether to flush. Without a node, only puts and outcomes are worth the wait."""
+        if not self.last_error or self._has_outcomes():
+            return True
+        return os.getpid() == self._pid and self._invoke(lambda now_s: self.core.has_pending_puts)
+
     def _start_close(self, keeps_jobs: bool, done: Done) -> float:
         """Start closing the session. Return the number of seconds to wait for `done`."""
         timeout_s = max(END_TIMEOUT_S, self._timeout_s if self._has_outcomes() else 0)

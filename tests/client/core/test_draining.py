@@ -9,8 +9,11 @@ from contextlib import ExitStack, closing
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.client import PolicyDocument
+from raftd.client.calls.jobs import flush
+from raftd.client.calls.workflows import close_parent
 from raftd.client.core.core import Core
 from raftd.client.core.node_choice import Target
 from raftd.client.errors import Draining
@@ -94,6 +97,15 @@ def test_puts_move_to_another_node_once_and_in_order(accepting):
     results = world.call(*(operation for pair in puts for operation in pair))
     assert [one.first for one in results if isinstance(one, r.InsertedMany)] == [*range(1, 121)]
     assert world.bodies == [*range(120)]
+
+
+@pytest.mark.parametrize("last", [flush().operation, close_parent(1).operation])
+def test_flush_and_close_of_a_parent_do_not_overtake_rejected_puts(last):
+    world = World()
+    world.call(replace(new_put(0), open_ms=60_000))
+    world.drain(world.node)
+    results = world.call(replace(new_put(1), parent=1), last)
+    assert list(map(type, results)) == [r.InsertedMany, r.UnchangedJobs]
 
 
 def test_put_fails_only_while_all_nodes_are_draining():

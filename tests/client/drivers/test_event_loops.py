@@ -310,3 +310,15 @@ def test_flush_and_close_wait_for_each_outcome_during_a_failover(method, argumen
     closed = queue.stopService()
     reactor.advance(29)
     assert (not flushed, not closed.called) == (waits, waits)
+
+
+def test_flush_waits_for_a_put_during_a_failover():
+    queue, peer = TwistedClient("raftd://127.0.0.1:1", reactor=MemoryReactorClock()), Peer()
+    queue.core = peer.core
+    queue.put("mail", "a")
+    queue.flush().addBoth(peer.results.append)
+    (put,) = peer.attach()
+    peer.reply(put.id, replies.InsertedMany(1, 1, False))
+    assert peer.results == []
+    peer.reply(peer.sent()[0].id, replies.UnchangedJobs([0]))
+    assert peer.results == [None]
