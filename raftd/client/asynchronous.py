@@ -302,6 +302,8 @@ class AsyncParentJob(children.ParentHandle["AsyncClient"]):
         self._client._submit(call, self._track(call, len(encoded)))
         if self._is_full:
             await self._wait_for_puts()
+        elif self._client._must_yield:
+            await self._client._sleep(0)
         return 0
 
     async def put_many(

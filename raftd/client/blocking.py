@@ -303,6 +303,8 @@ class ParentJob(children.ParentHandle["Client"]):
         self._client._submit(call, self._track(call, len(encoded)))
         if self._is_full:
             self._wait_for_puts()
+        elif self._client._must_yield:
+            self._client._sleep(0)
         return 0
 
     def put_many(

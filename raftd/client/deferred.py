@@ -317,6 +317,8 @@ class TwistedParentJob(children.ParentHandle["TwistedClient"]):
         self._client._submit(call, self._track(call, len(encoded)))
         if self._is_full:
             await self._wait_for_puts()
+        elif self._client._must_yield:
+            await self._client._sleep(0)
         return 0
 
     @as_deferred

@@ -154,6 +154,11 @@ class Driver(ABC):
     def _now_s(self) -> float:
         """The time in seconds, from a monotonic clock."""
 
+    @property
+    def _must_yield(self) -> bool:
+        """Whether a call with `wait=False` must let the event loop run before it returns."""
+        return False
+
     @abstractmethod
     def _flush(self) -> None:
         """Send the core's pending output."""

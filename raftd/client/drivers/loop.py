@@ -60,6 +60,11 @@ class LoopDriver(Driver):
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
         """Start a connection attempt, which ends with `_connection_made` or `_connect_failed`."""
 
+    @property
+    def _must_yield(self) -> bool:
+        # While a call is pending, the timer is due every 50 ms. It is overdue only in a busy loop.
+        return self._timer is not None and self._now_s > self._timer_s
+
     def _start(self) -> None:
         """Do nothing. The first `_tick` connects, when the event loop is known."""
 

@@ -165,6 +165,8 @@ class TwistedDriver(LoopDriver, Service):
                 deferred.callback(reply)
 
         self._start_call(call, done)
+        if call.is_background and self._must_yield:
+            deferred.addCallback(lambda reply: self._sleep(0).addCallback(lambda _: reply))
         return deferred.addCallback(call.parse)
 
     def _sleep(self, seconds: float) -> Deferred[None]:
