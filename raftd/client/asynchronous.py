@@ -37,7 +37,6 @@ from raftd.client.drivers.asyncio import AsyncDriver, AsyncSubscription
 from raftd.client.drivers.handles import JobHandle, SubscriptionHandle, raise_error
 from raftd.client.errors import (
     NO_ROOM_ERRORS,
-    LostReservation,
     OutcomeUnknown,
     Unreachable,
 )
@@ -234,9 +233,10 @@ class AsyncJob(JobHandle["AsyncClient"]):
             try:
                 if (operation := self._end_block(error)) is not None:
                     await self._apply(operation, wait=True)
-            except LostReservation as loss:
-                if self._must_raise(loss, error):
+            except Exception as problem:  # no kind of error may replace that of the block
+                if self._must_raise(problem, error):
                     raise
+                self._client._release_if_held(self._reservation)
             return isinstance(error, VERDICTS)
         except BaseException:  # the job is not renewed after its block, whatever has happened
             self._client._release_if_held(self._reservation)

@@ -40,7 +40,6 @@ from raftd.client.drivers.handles import JobHandle, SubscriptionHandle, raise_er
 from raftd.client.drivers.thread import ThreadDriver, ThreadSubscription
 from raftd.client.errors import (
     NO_ROOM_ERRORS,
-    LostReservation,
     OutcomeUnknown,
     Unreachable,
 )
@@ -237,9 +236,10 @@ class Job(JobHandle["Client"]):
             try:
                 if (operation := self._end_block(error)) is not None:
                     self._apply(operation, wait=True)
-            except LostReservation as loss:
-                if self._must_raise(loss, error):
+            except Exception as problem:  # no kind of error may replace that of the block
+                if self._must_raise(problem, error):
                     raise
+                self._client._release_if_held(self._reservation)
             return isinstance(error, VERDICTS)
         except BaseException:  # the job is not renewed after its block, whatever has happened
             self._client._release_if_held(self._reservation)

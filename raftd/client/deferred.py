@@ -47,7 +47,6 @@ from raftd.client.drivers.twisted import (
 )
 from raftd.client.errors import (
     NO_ROOM_ERRORS,
-    LostReservation,
     OutcomeUnknown,
     Unreachable,
 )
@@ -246,9 +245,10 @@ class TwistedJob(JobHandle["TwistedClient"]):
             try:
                 if (operation := self._end_block(error)) is not None:
                     await self._apply(operation, wait=True)
-            except LostReservation as loss:
-                if self._must_raise(loss, error):
+            except Exception as problem:  # no kind of error may replace that of the block
+                if self._must_raise(problem, error):
                     raise
+                self._client._release_if_held(self._reservation)
             return isinstance(error, VERDICTS)
         except BaseException:  # the job is not renewed after its block, whatever has happened
             self._client._release_if_held(self._reservation)

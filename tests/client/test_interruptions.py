@@ -17,11 +17,11 @@ from pathlib import Path
 import pytest
 
 import raftd.client
-from raftd.client import AsyncClient, Client, NotFound, Successor
+from raftd.client import AsyncClient, Client, NotFound, Successor, Unreachable
 from raftd.client.core import deletes, subscriptions
 from raftd.client.drivers import thread
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from tests.client.harness import url
+from tests.client.harness import reject_operations, url
 from tests.client.variants import VARIANTS, process
 
 SOURCE = str(Path(raftd.client.__file__).parent)
@@ -471,3 +471,16 @@ def test_job_that_stops_each_program_lets_the_other_jobs_run(address, observer, 
             process(job, lambda job: job.text == "stop" and interrupt())
     assert [text for text in texts if text != "stop"] == ["a", "b"]
     assert observer.peek(id).attempts == 0
+
+
+@pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
+def test_failure_to_finish_a_job_does_not_replace_the_exception(address, tube, make, monkeypatch):
+    errors = [KeyboardInterrupt(), SystemExit(2), asyncio.CancelledError(), GeneratorExit()]
+    with closing(make(address)) as queue, monkeypatch.context() as patch:
+        queue.put_many(tube, ["x"] * 5)
+        jobs = queue.reserve_many(tube, count=5)
+        reject_operations(patch, lambda operation: Unreachable("no quorum"))
+        for job, error in zip(jobs, [*errors, ValueError()], strict=True):
+            leave = job.__exit__ if isinstance(queue, Client) else job.__aexit__
+            assert not leave(type(error), error, None)
+            assert not job.is_held

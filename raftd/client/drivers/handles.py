@@ -148,11 +148,17 @@ class JobHandle(JobView, Generic[ClientT]):
             return job_calls.conclude(self._reservation.job, error)
         return job_calls.snooze(self._jobs, 0)  # the worker is stopping, so the job has not failed
 
-    def _must_raise(self, loss: LostReservation, error: BaseException | None) -> bool:
-        """Return whether a block that has ended with `error` raises `loss` instead."""
-        if self.timed_out:
-            log.warning("%s", loss)  # the cluster has already recorded the failure
-        return not self.timed_out and (error is None or isinstance(error, VERDICTS))
+    def _must_raise(self, problem: Exception, error: BaseException | None) -> bool:
+        """Return whether a block that has ended with `error` raises `problem` instead."""
+        is_loss = isinstance(problem, LostReservation)
+        if is_loss and self.timed_out:
+            log.warning("%s", problem)  # the cluster has already recorded the failure
+            return False
+        if error is None or isinstance(error, VERDICTS):
+            return True
+        if not is_loss:
+            log.warning("could not finish job %d after its block: %s", self.id, problem)
+        return False
 
 
 class SubscriptionHandle(Generic[ClientT, SubscriptionT]):
