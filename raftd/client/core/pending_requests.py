@@ -16,13 +16,13 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import count
-from math import inf
+from math import ceil, inf
 from random import Random
 from typing import TypeVar
 
 import msgspec
 
-from raftd.client.core.connection import Link
+from raftd.client.core.connection import Link, log
 from raftd.client.core.leader_search import LeaderWatch
 from raftd.client.core.leader_shortcut import Shortcut
 from raftd.client.core.node_choice import Nodes, Target
@@ -121,6 +121,16 @@ class _PendingOperation(msgspec.Struct, eq=False):
     tried: set[Target] | None = None
     #: Whether the caller has stopped waiting for the reply.
     is_abandoned: bool = False
+    #: Time at which the timeout of a reserve ends, if the client has postponed the reserve.
+    wait_until_s: float = inf
+
+    def shorten_wait(self, now_s: float) -> None:
+        """Deduct the time since the first call of this method from the timeout of a reserve."""
+        reserve = self.operation
+        if isinstance(reserve, operations.Reserve) and reserve.timeout_ms:
+            self.wait_until_s = min(self.wait_until_s, now_s + reserve.timeout_ms / 1000)
+            left_ms = max(0, ceil((self.wait_until_s - now_s) * 1000))
+            self.operation = msgspec.structs.replace(reserve, timeout_ms=left_ms)
 
     def fall_back(self) -> bool:
         """Switch to the fallback operation. Return whether one exists."""
@@ -211,6 +221,7 @@ class Requests(ABC):
         #: Operations in flight by id, except blocking reserves, which are in `_waiting`.
         self._in_flight: OrderedDict[int, _PendingOperation] = OrderedDict()
         self._waiting: dict[int, _PendingOperation] = {}
+        self._is_reserve_limit_logged = False
         self._reads: dict[int, _PendingRead] = {}
         self._job_waits = PendingWaits()
         self._shortcut = Shortcut()
@@ -672,8 +683,10 @@ class Requests(ABC):
                 break
             pending = self._unsent.popleft()
             if pending.can_wait and len(self._waiting) >= MAX_WAITING_RESERVES:
-                postponed.append(pending)
-                continue
+                pending.shorten_wait(now_s)
+                if pending.can_wait:
+                    postponed.append(pending)
+                    continue
             try:
                 self._write(pending, now_s)
             except Refused as error:
@@ -681,8 +694,18 @@ class Requests(ABC):
                     rejected.append((pending.done, error))
         if postponed:
             self._unsent.extendleft(reversed(postponed))
+            self._log_reserve_limit()
         for done, refusal in rejected:
             done(refusal)
+
+    def _log_reserve_limit(self) -> None:
+        if not self._is_reserve_limit_logged:
+            self._is_reserve_limit_logged = True
+            log.warning(
+                "more than %d reserves are waiting: the others receive no job until one of them "
+                "ends; share an iterator from `jobs`, or use more clients",
+                MAX_WAITING_RESERVES,
+            )
 
     def _send_touches(self, now_s: float) -> None:
         """Send the automatic touches ahead of the operations that `_send` has held back."""

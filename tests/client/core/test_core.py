@@ -254,6 +254,20 @@ def test_excess_reserves_wait_in_the_client():
     assert [request.what for request in peer.sent()] == [operations.Reserve(["t"], 1, None)]
 
 
+def test_excess_reserve_is_reported_and_keeps_its_timeout(caplog):
+    peer = Peer()
+    peer.attach()
+    for _ in range(MAX_WAITING_RESERVES):
+        peer.submit(operations.Reserve(["t"], 1, None), 1e9)
+    peer.sent()
+    peer.submit(operations.Reserve(["u"], 1, 1_000))
+    peer.later(0.5)
+    assert peer.sent() == []
+    peer.later(0.5)
+    assert [request.what for request in peer.sent()] == [operations.Reserve(["u"], 1, 0)]
+    assert caplog.text.count("more than 128 reserves are waiting") == 1
+
+
 def test_reserved_jobs_are_touched_together():
     peer = Peer()
     peer.attach()
