@@ -478,3 +478,25 @@ def test_read_omits_the_fields_that_an_older_node_would_reject():
     peer.core.read(lambda id: w.FindRequest(id, Search("mail")), 0, inf, peer.results.append)
     _, _, search, *_ = msgspec.msgpack.decode(peer.core.output()[4:])
     assert search == ["mail", "", "", "", [], "", "", 0]
+
+
+def stays_during_silence(peer, seconds):
+    return all(peer.later(0.25) for _ in range(seconds * 4))
+
+
+def test_large_put_completes_on_a_slow_link():
+    put = operations.Put("t", [operations.NewJob(1, 0, 1_000, bytes(65_000))])
+    inserted = r.InsertedMany(1, 1, False)
+    peer = Peer()
+    peer.attach()
+    peer.submit(put, 30)
+    assert not stays_during_silence(peer, 5)
+    peer.core.lost(peer.now_s, "")
+    (request,) = peer.attach(epoch=2)
+    for upload_s in (15, 15, 1):
+        assert stays_during_silence(peer, upload_s)
+        peer.reply(request.id, inserted)
+        peer.submit(put, 30)
+        (request,) = peer.sent()
+    assert peer.results == [inserted] * 3
+    assert not stays_during_silence(peer, 5)  # the last put has shown that the link is fast

@@ -68,25 +68,3 @@ def test_name_resolution_error_is_reported(name, monkeypatch):
         with pytest.raises(Unreachable):
             queue.connect(0.05)
         wait_for(lambda: error.strerror in queue.last_error, 5)
-
-
-def stays_during_silence(peer, seconds):
-    return all(peer.later(0.25) for _ in range(seconds * 4))
-
-
-def test_large_put_completes_on_a_slow_link():
-    put = operations.Put("t", [operations.NewJob(1, 0, 1_000, bytes(65_000))])
-    inserted = r.InsertedMany(1, 1, False)
-    peer = Peer()
-    peer.attach()
-    peer.submit(put, 30)
-    assert not stays_during_silence(peer, 5)
-    peer.core.lost(peer.now_s, "")
-    (request,) = peer.attach(epoch=2)
-    for upload_s in (15, 15, 1):
-        assert stays_during_silence(peer, upload_s)
-        peer.reply(request.id, inserted)
-        peer.submit(put, 30)
-        (request,) = peer.sent()
-    assert peer.results == [inserted] * 3
-    assert not stays_during_silence(peer, 5)  # the last put has shown that the link is fast
