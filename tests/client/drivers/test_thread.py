@@ -394,7 +394,9 @@ def is_stopped(jobs):
     return True
 
 
-def test_block_that_is_collected_inside_the_client_releases_its_job_later(cluster, monkeypatch):
+def test_block_that_is_collected_inside_the_client_releases_its_job_later(
+    cluster, monkeypatch, caplog
+):
     def process(job):
         with job:
             yield
@@ -406,8 +408,8 @@ def test_block_that_is_collected_inside_the_client_releases_its_job_later(cluste
         # The garbage collector can close a generator while its thread runs the core.
         with queue._lock, monkeypatch.context() as patch:
             patch.setattr(queue, "_start_call", lambda call, done: pytest.fail("it would block"))
-            with pytest.raises(RuntimeError, match="finalizer"):
-                block.close()
+            block.close()
+            assert "finalizer" in caplog.text
             assert job.is_held
         again = queue.reserve("collected", timeout=30)
         assert (again.id, again.attempts) == (id, 0)
