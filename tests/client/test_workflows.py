@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from datetime import UTC, datetime
 from threading import Timer
 from time import monotonic
 from uuid import uuid4
@@ -255,3 +256,15 @@ def test_parent_needs_no_body(queue, tube):
         with entered(outer, lambda parent: parent.parent(tube)):
             pass
     assert [job.body for job in queue.find(tube)] == [b""] * 3
+
+
+def test_replayed_child_can_repeat_a_sibling_with_run_at(queue, tube):
+    options = {"key": tube, "run_at": datetime(2090, 1, 1, 0, 0, 0, 123_000, UTC)}
+    queue.put(tube, "child", parent=queue.open_parent(f"{tube}.parents"))
+    job = queue.reserve(tube)
+    sibling = job.put_sibling(tube, "sibling", **options)
+    job.dead_letter()
+    queue.kick_job(job.id)
+    job = queue.reserve(tube)
+    assert (job.parent, job.put_sibling(tube, "sibling", **options)) == (0, sibling)
+    job.delete()

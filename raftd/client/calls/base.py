@@ -60,6 +60,8 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True):
     fallback: operations.Operation | None = None
     #: Whether the operation is known to be valid, because it comes from another call.
     is_checked: bool = False
+    #: See `OperationRequest.run_at_ms`. It is set only if the node may compute a fingerprint.
+    run_at_ms: int | None = None
 
     def __post_init__(self) -> None:
         operation = self.operation

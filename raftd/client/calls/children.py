@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Generic
 
+from msgspec.structs import replace
+
 from raftd.client.calls import arguments, puts
 from raftd.client.calls.base import Call, T
 from raftd.client.calls.puts import KeyedOptions, PutOptions, check_options
@@ -61,7 +63,11 @@ class ParentHandle(Generic[T]):
 
 def put(parent: int, tube: str, body: bytes, options: KeyedOptions) -> Call[int]:
     check_options(options)
-    return trace_put(puts.put_one(tube, body, PutOptions(parent=parent, **options)))
+    call = puts.put_one(tube, body, PutOptions(parent=parent, **options))
+    if not parent and (run_at := options.get("run_at")) is not None:
+        # For a replayed child, the node computes the fingerprint again with the former parent.
+        call = replace(call, run_at_ms=round(run_at.timestamp() * 1000))
+    return trace_put(call)
 
 
 def put_in_batches(

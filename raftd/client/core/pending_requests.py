@@ -111,6 +111,7 @@ class _PendingOperation(msgspec.Struct, eq=False):
     order: int  # increases with each call
     #: The operation to send instead if the cluster does not support `operation`.
     fallback: operations.Operation | None = None
+    run_at_ms: int | None = None
     #: Whether a caller has submitted the operation. Otherwise, the core has created it.
     is_submitted: bool = False
     id: int = 0  # assigned when the operation is sent
@@ -550,6 +551,7 @@ class Requests(ABC):
         deadline_s: float,
         done: Done,
         fallback: operations.Operation | None = None,
+        run_at_ms: int | None = None,
     ) -> None:
         """Send an operation, which is applied only once even if the client resends it.
 
@@ -560,7 +562,7 @@ class Requests(ABC):
             return
         self._enqueue(operation, done, deadline_s)
         pending = self._unsent[-1]
-        pending.fallback, pending.is_submitted = fallback, True
+        pending.fallback, pending.run_at_ms, pending.is_submitted = fallback, run_at_ms, True
         self._send(now_s)
 
     def read(
@@ -767,6 +769,7 @@ class Requests(ABC):
             min(first_id, pending.id),
             [id for id in self._waiting if id < first_id],
             pending.operation,
+            pending.run_at_ms,
         )
         return self._downgrade(request)
 

@@ -222,7 +222,7 @@ class Driver(ABC):
         elif isinstance(operation, AwaitedJob):
             self.core.wait(operation.id, now_s, now_s + max_wait_s, deadline_s, done)
         elif reservation is None:
-            self.core.submit(operation, now_s, deadline_s, done, call.fallback)
+            self.core.submit(operation, now_s, deadline_s, done, call.fallback, call.run_at_ms)
         elif isinstance(operation, operations.Touch):
             self.core.update(reservation, operation, now_s, deadline_s, done)
         elif call.is_background:
