@@ -18,7 +18,6 @@ from functools import partial
 from itertools import count
 from math import ceil, inf
 from random import Random
-from typing import TypeVar
 
 import msgspec
 
@@ -53,14 +52,12 @@ from raftd.schema.levels import (
     FEATURE_LEVEL,
     KEPT_DATA_LEVEL,
     LARGE_RESULTS_LEVEL,
-    downgrade,
     required_level,
 )
 from raftd.wire import client as w
 
 #: A function that receives the reply, or an error.
 Done = Callable[[object], None]
-_R = TypeVar("_R")
 
 #: Maximum number of requests in flight. It is below the nodes' limit of 128.
 _MAX_IN_FLIGHT = 96
@@ -458,11 +455,11 @@ class Requests(ABC):
                 if not pending.is_abandoned:
                     self._requeue(pending)
             elif self._is_supported(pending.operation):
-                self._link.write(self._request(pending), now_s)
+                self._link.write(self._request(pending), now_s, self._level)
             else:  # unsupported by this node's version, so not applied; `_send` will reject it
                 self._unsent.append(self._in_flight.pop(pending.id))
         for read in self._reads.values():
-            self._link.write(self._downgrade(read.request), now_s)
+            self._link.write(read.request, now_s, self._level)
         self._job_waits.reconnected()
 
     def _session_ended(self) -> list[Callable[[], object]]:
@@ -584,7 +581,7 @@ class Requests(ABC):
             return
         self._reads[id] = read
         if self.is_attached:
-            self._link.write(self._downgrade(read.request), now_s)
+            self._link.write(read.request, now_s, self._level)
 
     def wait(
         self, job: w.Awaited, now_s: float, until_s: float, deadline_s: float, done: Done
@@ -722,7 +719,7 @@ class Requests(ABC):
             for done in self._job_waits.remove(only_values=self._level >= w.WaitRequest.since):
                 done(Refused(_UPGRADE_NEEDED))
         for request in self._job_waits.take_requests(self._new_id, now_s):
-            self._link.write(self._downgrade(request), now_s)
+            self._link.write(request, now_s, self._level)
 
     def _send_now(self, operation: operations.Operation, now_s: float, done: Done) -> int:
         """Send an operation ahead of the queued operations, and return its id."""
@@ -744,7 +741,7 @@ class Requests(ABC):
                 raise Refused(_UPGRADE_NEEDED)
         pending.id = self._new_id()
         try:
-            self._link.write(self._request(pending), now_s)
+            self._link.write(self._request(pending), now_s, self._level)
         except (ValueError, TypeError, OverflowError, FrameError) as error:
             raise Refused(f"invalid request: {error}") from None
         pending.was_sent = True
@@ -764,15 +761,10 @@ class Requests(ABC):
 
     def _request(self, pending: _PendingOperation) -> w.OperationRequest:
         first_id = next(iter(self._in_flight), pending.id)
-        request = w.OperationRequest(
+        return w.OperationRequest(
             pending.id,
             min(first_id, pending.id),
             [id for id in self._waiting if id < first_id],
             pending.operation,
             pending.run_at_ms,
         )
-        return self._downgrade(request)
-
-    def _downgrade(self, request: _R) -> _R:
-        """Return a request without the fields that an older node would reject."""
-        return request if self._level >= FEATURE_LEVEL else downgrade(request, self._level)
