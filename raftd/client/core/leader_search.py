@@ -1,6 +1,6 @@
 """The decision to leave a node that is cut off from the majority, without I/O.
 
-A node without a leader cannot tell whether the other nodes have one. If they have none either, a
+A node without a leader does not know whether the other nodes have one. If they have none either, a
 client that leaves cannot attach anywhere, and its session can end when the cluster recovers. The
 client therefore stays until a search on separate connections has found a node with a leader.
 """
