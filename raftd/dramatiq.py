@@ -125,7 +125,7 @@ class RaftdBroker(Broker):
             self._worker_threads = min(arguments[0].worker_threads, MAX_PREFETCH)
         elif signal == "process_message" and isinstance(arguments[0], _Message):
             arguments[0].start()
-            set_attempt(arguments[0].attempt)
+            set_attempt(arguments[0].attempt, arguments[0].job.id)
         super().emit_before(signal, *arguments, **options)
 
     def emit_after(self, signal: str, *arguments: Any, **options: Any) -> None:

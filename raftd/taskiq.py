@@ -182,7 +182,7 @@ class _Attempt(TaskAttempt):
             self._runner, self._started_s = runner, monotonic()
             self.skip_reason = "not a Taskiq message"
             runner.add_done_callback(self._runner_ended)
-            set_attempt(self)
+            set_attempt(self, self._job.id)
             self._running.add(self._job)
             self._job.start()
 

@@ -4,9 +4,9 @@ cluster: raftd
 data: /data
 auto_membership: {initial_nodes: 3}
 # The limit for a container of 2Gi. If a snapshot exhausts the memory, Kubernetes ends the whole
-# container. It therefore needs room for three copies of a queue at 1.5 times this limit, plus
+# container. It therefore needs room for three copies of a queue at 25/16 of this limit, plus
 # 320 MiB and the budget for unsent replies (`raftd docs limits`).
-max_memory_bytes: 377487360
+max_memory_bytes: 361758720
 tls:
   ca: /tls/ca.pem
   certificate: /tls/node-{node}.pem

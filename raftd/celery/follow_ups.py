@@ -28,7 +28,7 @@ from raftd.client.brokers.follow_ups import (
     report_unpublished,
 )
 from raftd.client.brokers.support import to_failure
-from raftd.client.calls.puts import is_follow_up
+from raftd.client.calls.puts import is_follow_up, running_job
 from raftd.client.errors import NO_ROOM_ERRORS
 
 #: Whether the task has failed, its exception or result, and its running time. A bare exception is
@@ -59,6 +59,7 @@ def run_attempt(
 ) -> AttemptEnd | TraceResult:
     """Run a task in the pool. `job_id` is None if the job is deleted before the task runs."""
     previous = _attempt.set(attempt := _PoolAttempt())
+    previous_job = running_job.set(job_id or 0)
     try:
         result = trace(*arguments)
     except MemoryError:  # the worker may have to stop
@@ -66,6 +67,7 @@ def run_attempt(
     except Exception:  # `prefork` would return the exception without the verdict
         result = ExceptionInfo()
     finally:
+        running_job.reset(previous_job)
         _attempt.reset(previous)
     if job_id is None or attempt.unhandled is None:
         return AttemptEnd(result, attempt.retry_id, None) if attempt.retry_id else result

@@ -144,7 +144,7 @@ class TwistedJob(JobHandle["TwistedClient"]):
         Pass a `key`, so that a retry of this job does not add the child again. If this job has no
         parent, for example because that has expired, the new job has none either."""
         body = arguments.body("body", body, json)
-        with put_calls.mark_puts(as_follow_ups=True):
+        with put_calls.mark_puts(as_follow_ups=True, job_id=self.id):
             call = children.put(self.parent, tube, body, options)
         return self._call(call)
 

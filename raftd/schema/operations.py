@@ -118,6 +118,8 @@ class Put(_Operation, frozen=True, tag=1):
 
     `notices` are stored if the job is buried, dies or is removed unfinished. They are ignored if
     the user may not put into their tube.
+
+    `running_job` is the job whose task sends a follow-up. Its depth extends the allowance.
     """
 
     tube: str
@@ -141,6 +143,7 @@ class Put(_Operation, frozen=True, tag=1):
     may_overfill: Annotated[bool, Since(9, is_optional=True)] = False
     is_retry: Annotated[bool, Since(10, is_optional=True)] = False
     notices: Annotated[Notices | None, Since(10, is_optional=True)] = None
+    running_job: Annotated[int, Since(11, is_optional=True)] = 0
 
     @property
     def tubes(self) -> tuple[str, ...]:

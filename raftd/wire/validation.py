@@ -324,6 +324,7 @@ _CHECKS: dict[str, _Check] = {
         _up_to(_MAX_MS),
     ),
     **dict.fromkeys(("open_ms", "max_delay_ms", "run_ms"), _up_to(_MAX_MS)),
+    "running_job": _up_to(_MAX_ID),
     **dict.fromkeys(("parent", "at_ms", "from_ms", "before_ms", "version"), _up_to(_MAX_ID)),
     **dict.fromkeys(("id", "retry"), _up_to(_MAX_ID)),
     **dict.fromkeys(("ask", "subscription", "received", "after", "up_to"), _up_to(_MAX_ID)),

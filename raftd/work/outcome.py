@@ -156,7 +156,7 @@ class Attempt:
             self._on_limit(self)
             self.job.start()
         previous = current_attempt.set(FunctionAttempt(self.job))
-        with mark_puts(as_follow_ups=True):
+        with mark_puts(as_follow_ups=True, job_id=self.job.id):
             try:
                 yield
             except BaseException as error:  # sys.exit() must fail the job, not stop the worker

@@ -35,9 +35,11 @@ def test_sibling_is_a_follow_up(queue, tube, monkeypatch):
     puts = record_puts(monkeypatch)
     with queue.parent(f"{tube}.parent", "") as parent:
         parent.put(tube, "")
-    queue.reserve(tube, timeout=0).put_sibling(tube, "")
+    job = queue.reserve(tube, timeout=0)
+    job.put_sibling(tube, "")
     queue.put(tube, "")
     assert [put.is_follow_up for put in puts] == [None, None, True, None]
+    assert [put.running_job for put in puts] == [0, 0, job.id, 0]
 
 
 def test_follow_up_repeats_the_put_of_a_producer(queue, tube):

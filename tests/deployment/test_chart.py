@@ -151,7 +151,8 @@ def test_certificates_of_cert_manager_identify_the_nodes_and_users(everything):
 def test_container_has_room_for_snapshots_of_the_largest_state(mebibytes):
     memory = f"{mebibytes}Mi" if mebibytes % 1024 else f"{mebibytes >> 10}Gi"
     limit_bytes = read_config(render(memory=memory)).max_memory_bytes
-    used = 3 * 1.5 * limit_bytes + (320 << 20) + scale_buffers(LIMITS, limit_bytes).unsent_bytes
+    unsent_bytes = scale_buffers(LIMITS, limit_bytes).unsent_bytes
+    used = 3 * 25 / 16 * limit_bytes + (320 << 20) + unsent_bytes
     assert 0.95 < used / (mebibytes << 20) <= 1
 
 

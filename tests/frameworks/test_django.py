@@ -500,3 +500,4 @@ def test_only_puts_of_tasks_are_follow_ups(tasks, work, monkeypatch):
     tasks.enqueue_echo.enqueue()
     work()
     assert [put.is_follow_up for put in puts] == [False, True]
+    assert [put.running_job > 0 for put in puts] == [False, True]

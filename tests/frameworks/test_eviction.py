@@ -36,6 +36,7 @@ def test_only_puts_of_dramatiq_actors_are_follow_ups(node_url, monkeypatch):
     finally:
         worker.stop()
     assert [put.is_follow_up for put in puts] == [False, True]
+    assert [put.running_job > 0 for put in puts] == [False, True]
 
 
 def test_only_puts_of_taskiq_tasks_are_follow_ups(node_url, monkeypatch):
@@ -56,6 +57,7 @@ def test_only_puts_of_taskiq_tasks_are_follow_ups(node_url, monkeypatch):
 
     asyncio.run(run())
     assert [put.is_follow_up for put in puts] == [False, True, False]
+    assert [put.running_job > 0 for put in puts] == [False, True, False]
 
 
 def test_dramatiq_wait_for_an_evicted_result_fails(node_url, monkeypatch):

@@ -11,6 +11,7 @@ celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raf
 
 from raftd.celery import follow_ups  # noqa: E402
 from raftd.client.brokers.follow_ups import current_attempt  # noqa: E402
+from raftd.client.calls.puts import PutOptions, to_put  # noqa: E402
 
 STEP = celery.Signature("step")
 MEMBER = STEP.clone(chord=STEP)
@@ -35,3 +36,10 @@ def test_step_of_a_member_of_a_chord_is_not_repeated(chain, can_repeat):
         return current_attempt.get().can_repeat
 
     assert copy_context().run(follow_ups.run_attempt, 1, trace) is can_repeat
+
+
+def test_puts_of_a_task_name_its_job():
+    def trace():
+        return to_put("next", [b""], PutOptions()).running_job
+
+    assert [follow_ups.run_attempt(7, trace), trace()] == [7, 0]

@@ -4,6 +4,7 @@ import pytest
 
 from raftd.lab.sim import mutants
 from raftd.lab.sim.checks.final.draining import check_drains
+from raftd.lab.sim.checks.final.pipelines import check_pipelines
 from raftd.lab.sim.checks.final.turns import check_turns
 from raftd.lab.sim.checks.records import Violation
 from tests.jobs.harness import Queue
@@ -55,3 +56,22 @@ def test_mutant_of_the_order_violates_its_invariant(name, invariant, seed):
     check_turns(Queue().machine, seed)
     with mutants.applied(name), pytest.raises(Violation, match=invariant):
         check_turns(Queue().machine, seed)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_growing_pipeline_drains(seed):
+    check_pipelines(Queue().machine, seed)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "first stage takes the room of later stages",
+        "jobs of running tasks have no depth",
+        "steps of a child grow its parent",
+    ],
+)
+@pytest.mark.parametrize("seed", [0, 3])
+def test_mutant_stalls_a_pipeline(name, seed):
+    with mutants.applied(name), pytest.raises(Violation, match="I53"):
+        check_pipelines(Queue().machine, seed)

@@ -32,7 +32,8 @@ async def echo_async(job):
     return echo(job)
 
 def describe_put(job):
-    return [puts.put(job.tube, [b""], puts.PutOptions()).operation.is_follow_up]
+    put = puts.put(job.tube, [b""], puts.PutOptions()).operation
+    return [put.is_follow_up, put.running_job]
 
 async def describe_put_async(job):
     return await asyncio.to_thread(describe_put, job)
@@ -49,7 +50,7 @@ def suffix(request, queue, workers):
 def test_puts_of_a_handler_are_follow_ups(suffix, queue, workers):
     id = queue.put(workers.tube, "")
     workers.run_burst(f"limited:describe_put{suffix}")
-    assert queue.result(id).json == [True]
+    assert queue.result(id).json == [True, id]
 
 
 @pytest.mark.parametrize(

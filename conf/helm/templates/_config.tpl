@@ -7,9 +7,9 @@ cluster: {{ include "raftd.name" . }}
 data: /data
 auto_membership: {initial_nodes: 3}
 # The limit for a container of {{ .Values.memory }}. If a snapshot exhausts the memory, Kubernetes ends the whole
-# container. It therefore needs room for three copies of a queue at 1.5 times this limit, plus
+# container. It therefore needs room for three copies of a queue at 25/16 of this limit, plus
 # 320 MiB and the budget for unsent replies (`raftd docs limits`).
-max_memory_bytes: {{ div (mul (sub $mebibytes 320) 10) 48 | mul 1048576 }}
+max_memory_bytes: {{ div (sub $mebibytes 320) 5 | mul 1048576 }}
 tls:
   ca: /tls/ca.pem
   certificate: /tls/node-{node}.pem

@@ -80,10 +80,11 @@ class TaskAttempt:
 current_attempt: ContextVar[TaskAttempt | None] = ContextVar("raftd_attempt", default=None)
 
 
-def set_attempt(attempt: TaskAttempt | None) -> None:
+def set_attempt(attempt: TaskAttempt | None, job_id: int = 0) -> None:
     """Start or end the attempt of this thread or asyncio task. Its puts are follow-ups."""
     current_attempt.set(attempt)
     put_calls.is_follow_up.set(None if attempt is None else True)
+    put_calls.running_job.set(job_id)
 
 
 @contextmanager

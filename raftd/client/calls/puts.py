@@ -40,6 +40,8 @@ Until = Literal["deleted", "reserved"]
 #: Whether a running task needs the puts of this thread or asyncio task, which the cluster then
 #: accepts at its limits. With None, a put is a follow-up if its session has a reservation.
 is_follow_up: ContextVar[bool | None] = ContextVar("raftd_is_follow_up", default=None)
+#: The job of that task, or 0 if it is unknown.
+running_job: ContextVar[int] = ContextVar("raftd_running_job", default=0)
 #: Whether these follow-ups may also exceed the size limits of a tube. Only the brokers set it: a
 #: handler can react to a full tube, but a task's retry or next step is sent by its framework.
 may_overfill: ContextVar[bool] = ContextVar("raftd_may_overfill", default=False)
@@ -97,12 +99,14 @@ def check_options(options: Mapping[str, object], kind: type[JobOptions] = KeyedO
 
 
 @contextmanager
-def mark_puts(*, as_follow_ups: bool) -> Iterator[None]:
-    """Set `is_follow_up` for the puts in the block."""
+def mark_puts(*, as_follow_ups: bool, job_id: int = 0) -> Iterator[None]:
+    """Set `is_follow_up` for the puts in the block, and `running_job` if there is a `job_id`."""
     previous = is_follow_up.set(as_follow_ups)
+    previous_job = running_job.set(job_id or running_job.get())
     try:
         yield
     finally:
+        running_job.reset(previous_job)
         is_follow_up.reset(previous)
 
 
@@ -133,6 +137,7 @@ def to_put(tube: str, bodies: list[bytes], options: PutOptions) -> operations.Pu
         may_overfill=may_overfill.get(),
         is_retry=options.is_retry,
         notices=options.notices,
+        running_job=running_job.get(),
     )
     if key:
         run_at_s = None if options.run_at is None else options.run_at.timestamp()

@@ -5,7 +5,8 @@ The size of the state is estimated from replicated data alone, after each entry,
 the same decisions:
 
 1. Every request that adds jobs passes one admission, with one definition of its cost (I52).
-2. Producers are rejected first. Work that has started has a further allowance (I53).
+2. Producers are rejected first. Work that has started has a further allowance, and the later
+   stages of a pipeline have room beyond it (`depths.py`, I53).
 3. Results, errors and idempotency keys are *kept data*, which is never rejected for lack of space.
    Each kind has a budget. Beyond it, the cluster evicts from the user who holds most of that kind.
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from raftd.jobs.auth import quotas
 from raftd.jobs.auth.users import User
-from raftd.jobs.capacity import allowances, released_clients
+from raftd.jobs.capacity import allowances, depths, released_clients
 from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.levels import old_limits
 from raftd.jobs.model.session import AnySession
@@ -41,6 +41,12 @@ def rejects_producers(queue: Queue) -> bool:
     return queue.is_disk_space_low or queue.low_memory.is_low
 
 
+def is_at_limit(queue: Queue, cost: Cost) -> bool:
+    """Return whether a request of this `cost` meets the memory limit or low disk space."""
+    size_bytes = queue.usage.queue_bytes + cost.memory_bytes
+    return 0 < queue.space.limit_bytes < size_bytes or rejects_producers(queue)
+
+
 def is_from_producer(queue: Queue, session: AnySession | None, put: object) -> bool:
     """Return whether a put is neither started work, nor a value, nor a duplicate.
 
@@ -62,23 +68,36 @@ def admit_put(
     session: AnySession,
     cost: Cost,
     claim: bool | None = None,
+    running_job: int = 0,
     run: list[int] | None = None,
 ) -> Rejection | None:
-    """Admit a session's put. See `is_follow_up` for `claim`, and `admit` for `run`."""
+    """Admit a session's put. See `is_follow_up` for `claim`, and `admit` for the other arguments.
+
+    If the put names no `running_job`, the session's only reserved job takes its place.
+    """
     # Most puts come from a producer without users, for which both calls can be skipped.
     is_started = (claim or session.reserved.count > 0) and is_follow_up(queue, session, claim)
     payer = find_payer(queue, session) if queue.access.is_enabled else None
-    return admit(queue, payer, cost, is_started, run)
+    if is_started and not running_job and session.reserved.count == 1:
+        _, running_job = session.reserved.at(0)
+    return admit(queue, payer, cost, is_started, running_job, run)
 
 
 def admit(
-    queue: Queue, payer: User | None, cost: Cost, is_started: bool, run: list[int] | None = None
+    queue: Queue,
+    payer: User | None,
+    cost: Cost,
+    is_started: bool,
+    running_job: int = 0,
+    run: list[int] | None = None,
 ) -> Rejection | None:
     """Charge a request and make room for it in its tubes, or else return its rejection.
 
-    `is_started` selects the allowance for started work. `run` has the sizes of several puts. They
-    are admitted only if each would be admitted without evicting a job, and otherwise nothing
-    changes (I51).
+    `is_started` selects the allowance for started work, which the depth of the `running_job`
+    extends. The caller must then call `depths.record`.
+
+    `run` has the sizes of several puts. They are admitted only if each would be admitted without
+    evicting a job, and otherwise nothing changes (I51).
     """
     if cost.largest_bytes > queue.settings.max_job_size:
         return r.JobTooBig()
@@ -86,11 +105,15 @@ def admit(
         return old_limits.admit(queue, payer, cost, is_started, run)
     usage, memory_bytes = queue.usage, cost.memory_bytes
     is_near_limit = 0 < queue.space.limit_bytes < usage.queue_bytes + memory_bytes
-    # This is `rejects_producers`, without the cost of a call for each put.
-    if (is_near_limit or queue.is_disk_space_low or queue.low_memory.is_low) and (
-        rejection := _check_space(queue, cost, is_started, is_trial=run is not None)
-    ):
-        return rejection
+    # This is `is_at_limit`, without the cost of a call for each put.
+    if is_near_limit or queue.is_disk_space_low or queue.low_memory.is_low:
+        depth = 0
+        if is_started and running_job and queue.rules.has_depths:
+            depth = queue.workflows.depths.get(running_job) or 0
+            cost.depth = depths.choose(cost, depth)
+            memory_bytes = cost.total_memory_bytes
+        if rejection := _check_space(queue, cost, is_started, depth, is_trial=run is not None):
+            return rejection
     if run is not None:
         if not overflow_and_dead_letters.has_room_in_all(queue, cost.growth):
             return r.TubeFull()
@@ -129,13 +152,16 @@ def charge_debt(queue: Queue, session: AnySession, size_bytes: int) -> None:
         quotas.charge(payer, 0, size_bytes, queue.now_ms)
 
 
-def _check_space(queue: Queue, cost: Cost, is_started: bool, is_trial: bool) -> Rejection | None:
+def _check_space(
+    queue: Queue, cost: Cost, is_started: bool, depth: int, is_trial: bool
+) -> Rejection | None:
     """Check a request near a limit. A request that needs no further space always passes."""
     space, usage = queue.space, queue.usage
-    memory_bytes, disk_bytes = cost.memory_bytes, cost.memory_bytes + cost.disk_bytes
+    memory_bytes = cost.total_memory_bytes
+    disk_bytes = memory_bytes + cost.disk_bytes
     needs_memory = memory_bytes > 0 and space.limit_bytes > 0
     needs_disk = disk_bytes > 0 and queue.is_disk_space_low
-    if needs_memory and memory_bytes > space.limit_bytes:
+    if needs_memory and cost.memory_bytes > space.limit_bytes:
         return r.JobTooBig()  # it would not even fit in an empty queue
     if is_started:
         max_bytes = (
@@ -143,8 +169,11 @@ def _check_space(queue: Queue, cost: Cost, is_started: bool, is_trial: bool) -> 
             if queue.rules.has_budgets
             else old_limits.find_max_stored_bytes(space)
         )
+        max_bytes += depths.find_extension_bytes(max_bytes - space.memory_base_bytes, depth)
+        max_disk_bytes = space.max_disk_bytes
+        max_disk_bytes += depths.find_extension_bytes(space.disk_allowance_bytes, depth)
         lacks_memory = needs_memory and usage.stored_bytes + memory_bytes > max_bytes
-        lacks_disk = needs_disk and usage.disk_bytes + disk_bytes > space.max_disk_bytes
+        lacks_disk = needs_disk and usage.disk_bytes + disk_bytes > max_disk_bytes
         space.is_exhausted |= (lacks_memory or lacks_disk) and not is_trial
     else:
         lacks_memory = needs_memory and (

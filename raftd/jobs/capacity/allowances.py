@@ -15,7 +15,8 @@ from raftd.schema.policy import NO_POLICY
 #: Memory is sufficient again below this percentage of the limit. The margin prevents flapping.
 SUFFICIENT_PERCENT = 90
 
-# Shares of the memory limit, in sixteenths. Together, the allowances add half of the limit.
+# Shares of the memory limit, in sixteenths. Together, the allowances add half of the limit, and
+# the shares of all depths another sixteenth (`depths.py`).
 #: The allowance for the follow-ups and successors that running tasks need to finish.
 WORK_SHARE = 3
 #: The allowance for tubes, so that workers can start, and the smallest of the four budgets.

@@ -26,7 +26,7 @@ class Cost(Struct, gc=False):
     A quota counts `jobs`, their `body_bytes`, and the `other_bytes` of headers, names and keys.
     `memory_bytes` excludes kept data, and `disk_bytes` is the size of the large bodies.
     `growth` has the jobs and the bytes that each tube gains, for its policy. `may_overfill` is
-    `Put.may_overfill`.
+    `Put.may_overfill`. The admission sets `depth`, the depth of the new jobs (`depths.py`).
     """
 
     jobs: int = 0
@@ -37,6 +37,12 @@ class Cost(Struct, gc=False):
     disk_bytes: int = 0
     growth: dict[str, tuple[int, int]] = {}
     may_overfill: bool = False
+    depth: int = 0
+
+    @property
+    def total_memory_bytes(self) -> int:
+        """The memory, including that for the depths of the new jobs."""
+        return self.memory_bytes + (self.jobs * sizes.DEPTH if self.depth else 0)
 
     def add_bodies(self, queue: Queue, tube: str, lengths: Sequence[int], delay_ms: int) -> None:
         """Add jobs without options, whose bodies have these `lengths`."""
@@ -123,6 +129,8 @@ class Cost(Struct, gc=False):
         for table in queue.side_tables.options:
             if (row := table.get(job.id)) is not None:
                 self.memory_bytes -= table.measure(row)[1]
+        if job.id in workflows.depths:
+            self.memory_bytes -= sizes.DEPTH
         if job.id in workflows.members:
             self.memory_bytes -= sizes.MEMBER
         if parents_and_replacements.find_result_reader(queue, job):

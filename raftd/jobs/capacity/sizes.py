@@ -62,11 +62,12 @@ ACTIVITY_MARGIN = 30
 TUBE_GROUPS_MARGIN = 50
 
 # Additions from feature level 11: the turn and the yield of a tube or a group, the index entries of
-# a ready retry, the indexes themselves, and the mark of a step that lacks room.
+# a ready retry, the indexes themselves, the mark of a step that lacks room, and a job's depth.
 TURN = 120
 READY_RETRY = 160
 TUBE_RETRIES = 600
 WITHOUT_ROOM = 120
+DEPTH = 80
 
 
 def of_body(size_bytes: int) -> int:

@@ -13,7 +13,13 @@ from msgspec.structs import replace
 from raftd.jobs import placement
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.capacity import admission, framework_results, released_clients, request_costs
+from raftd.jobs.capacity import (
+    admission,
+    depths,
+    framework_results,
+    released_clients,
+    request_costs,
+)
 from raftd.jobs.capacity.request_costs import Cost
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.handlers import parent_closing, unique_puts, values
@@ -36,6 +42,8 @@ def put_job(queue: Queue, session: ConnectionSession, put: c.Put) -> r.PutReply:
     cost.add_bodies(queue, name, (len(put.body),), put.delay_ms)
     if rejection := admission.admit_put(queue, session, cost):
         return rejection
+    if cost.depth:  # saves a call for each put
+        depths.record(queue, cost, queue.last_id + 1)
     tube = queue.tube(name) if put.tube else session.used
     return r.Inserted(placement.insert(queue, tube, put, (put.body,), (session.key,)))
 
@@ -97,9 +105,11 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
             return unique_puts.put_replacing(queue, session, put, put.unique, existing, cost)
         if existing is not None:
             return unique_puts.put_duplicate(queue, session, put, existing, cost)
-    if rejection := admission.admit_put(queue, session, cost, put.is_follow_up):
+    if rejection := admission.admit_put(queue, session, cost, put.is_follow_up, put.running_job):
         return rejection
     first_id = queue.last_id + 1
+    if cost.depth:  # saves a call for each put
+        depths.record(queue, cost, first_id)
     for name in names:
         insert_jobs(queue, session, queue.tube(name), put)
     return r.InsertedMany(first_id, count, False)

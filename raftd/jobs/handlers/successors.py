@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import islice
 
 from raftd.jobs.auth import permissions
-from raftd.jobs.capacity import admission
+from raftd.jobs.capacity import admission, depths, sizes
 from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.handlers import job_operations, puts
 from raftd.jobs.levels import old_requests
@@ -37,23 +37,41 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
     if not queue.rules.has_budgets:
         old_requests.add_result(queue, cost, job, step.result)
     cost.remove_job(queue, job)
+    if frees_id := admission.is_at_limit(queue, cost) and _can_forget_child(queue, job, step):
+        cost.memory_bytes -= sizes.CHILD
     if queue.rules.enforces_limits:
         is_started = all(put.is_follow_up is not False for put in step.puts)
     else:  # only a step that is no larger than its job passes a limit
         is_started = cost.jobs <= 1 and cost.body_bytes <= len(job.body)
     payer = admission.find_payer(queue, session)
     can_wait = is_started and queue.rules.postpones_steps
-    rejection = admission.admit(queue, payer, cost, is_started)
+    rejection = admission.admit(queue, payer, cost, is_started, job.id)
     if type(rejection) is r.TubeFull and can_wait and _closes_cycle(queue, job, cost):
         cost.may_overfill = True
-        rejection = admission.admit(queue, payer, cost, is_started)
+        rejection = admission.admit(queue, payer, cost, is_started, job.id)
     if rejection:
         return _reject(queue, job, cost, rejection) if can_wait else rejection
+    if frees_id:
+        parents_and_replacements.forget_child(queue, job)
     first_id = queue.last_id + 1
+    depths.record(queue, cost, first_id)
     for put in step.puts:
         puts.insert_jobs(queue, session, queue.tube(put.tube), put)
     job_operations.delete(queue, session, *step.job, step.result)
     return r.InsertedMany(first_id, cost.jobs, False)
+
+
+def _can_forget_child(queue: Queue, job: Job, step: o.DeleteAndPut) -> bool:
+    """Return whether a successor replaces `job` as a child, and the parent needs no result of it.
+
+    The step of a child would otherwise always take more space than it frees (I53).
+    """
+    id = parents_and_replacements.find_result_reader(queue, job)
+    if not (id and queue.rules.forgets_replaced_children):
+        return False
+    is_retained = job.tube.policy is not None and job.tube.policy.retain_ms > 0
+    needs_result = is_retained and not queue.workflows.parents[id].lacked
+    return not needs_result and any(put.parent == id for put in step.puts)
 
 
 def _closes_cycle(queue: Queue, job: Job, cost: Cost) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.jobs import placement, reservations
-from raftd.jobs.capacity import admission
+from raftd.jobs.capacity import admission, depths
 from raftd.jobs.capacity.request_costs import Cost, Rejection
 from raftd.jobs.capacity.sizes import text_bytes
 from raftd.jobs.model.job import Job, JobState
@@ -28,9 +28,8 @@ def put_duplicate(
     if not queue.rules.charges_only_new_jobs:  # the quota counts a duplicate like any other put
         rejection = admission.admit_put(queue, session, replace(cost, growth={}))
     elif queue.rules.enforces_limits and put.key:
-        rejection = admission.admit_put(
-            queue, session, Cost(jobs=1, other_bytes=text_bytes(put.key))
-        )
+        key_cost = Cost(jobs=1, other_bytes=text_bytes(put.key))
+        rejection = admission.admit_put(queue, session, key_cost, claim=False)  # it needs no space
     return rejection or r.InsertedMany(existing.id, 1, True)
 
 
@@ -43,8 +42,9 @@ def put_replacing(
     """
     if old is not None and old.state is not JobState.RESERVED:
         return _replace(queue, session, put, unique, old, cost)
-    if rejection := admission.admit_put(queue, session, cost, put.is_follow_up):
+    if rejection := admission.admit_put(queue, session, cost, put.is_follow_up, put.running_job):
         return rejection
+    depths.record(queue, cost, queue.last_id + 1)
     tube, new = queue.tube(put.tube), _limit_delay(put.jobs[0], unique, 0)
     if old is not None:
         unique_keys.free_unique_key(queue, old)
@@ -66,7 +66,7 @@ def _replace(
         return r.TubeFull()
     cost.remove_job(queue, old)
     cost.growth = {}
-    if rejection := admission.admit_put(queue, session, cost, put.is_follow_up):
+    if rejection := admission.admit_put(queue, session, cost, put.is_follow_up, put.running_job):
         return rejection
     is_waiting = old.is_waiting
     job = placement.to_job(old.id, tube, new, new.body, old.created_ms)
@@ -74,6 +74,7 @@ def _replace(
     reservations.dequeue(queue, old)
     with groups.keep_place(queue, old, put.group, not new.delay_ms and not put.is_buried):
         placement.remove(queue, old, Departure.REPLACED)
+    depths.record(queue, cost, job.id)
     placement.place(queue, job, JobEventKind.REPLACED, session.key, put, rows, is_waiting)
     return r.InsertedMany(job.id, 1, True)
 

@@ -119,6 +119,10 @@ class Rules(Struct, frozen=True):
     takes_turns: Annotated[bool, Since(11)]
     #: A step that lacks room is postponed without a failure.
     postpones_steps: Annotated[bool, Since(11)]
+    #: At a limit, the later stages of a pipeline have room that earlier stages cannot use.
+    has_depths: Annotated[bool, Since(11)]
+    #: At a limit, a parent forgets the id of a child that a successor replaces.
+    forgets_replaced_children: Annotated[bool, Since(11)]
     #: A reserve can name an HTTP worker.
     names_http_workers: Annotated[bool, Since(11)]
     #: A rejection states which resource is lacking.

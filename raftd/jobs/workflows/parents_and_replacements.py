@@ -43,6 +43,18 @@ def add_child(queue: Queue, job: Job, parent_id: int) -> None:
     workflows.parent_ids[job.id] = parent_id
 
 
+def forget_child(queue: Queue, job: Job) -> None:
+    """Remove the id of a child from its parent, which still counts the child.
+
+    This moves the ids of all later children, so it is done only at a limit.
+    """
+    if id := find_result_reader(queue, job):  # the admission can have evicted the parent
+        parent = queue.workflows.parents[id]
+        del parent.children[bisect_left(parent.children, job.id)]
+        parent.forgotten += 1
+        queue.workflows.child_count -= 1
+
+
 def restore_child(queue: Queue, job: Job, parent_id: int) -> None:
     """Make a parent that still waits count a finished child that is put back as pending again."""
     parent, parent_job = queue.workflows.parents.get(parent_id), queue.jobs.get(parent_id)

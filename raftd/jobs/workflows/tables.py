@@ -19,7 +19,7 @@ class Parent(Struct, gc=False):
     Children before the index `cancelled_up_to` have been cancelled. `timer_ms` is the time of the
     record's timer, or None. `period_ms` is the time allowed for closing the parent, or 0 until that
     period has been restarted. `lacked` is "memory" or "disk" if the children's results have been
-    dropped for lack of it.
+    dropped for lack of it. `forgotten` is the number of children that `children` omits.
     """
 
     is_open: bool
@@ -30,11 +30,16 @@ class Parent(Struct, gc=False):
     buried: int = 0
     period_ms: int = 0
     lacked: str = ""
+    forgotten: int = 0
+
+    @property
+    def total(self) -> int:
+        return len(self.children) + self.forgotten
 
     @property
     def pending(self) -> int:
         """Number of children that have not ended."""
-        return len(self.children) - sum(self.outcomes.values())
+        return self.total - sum(self.outcomes.values())
 
     def find_period_ms(self, created_ms: int) -> int:
         """Return the time allowed for closing an open parent that was put at `created_ms`."""
@@ -42,8 +47,7 @@ class Parent(Struct, gc=False):
         return self.period_ms or self.timer_ms - created_ms
 
     def describe(self) -> Children:
-        total = len(self.children)
-        return Children(self.is_open, total, self.pending, self.buried, **self.outcomes)
+        return Children(self.is_open, self.total, self.pending, self.buried, **self.outcomes)
 
 
 class Workflows:
@@ -73,6 +77,10 @@ class Workflows:
         #: The parent of each child that has died, until the child is removed.
         self.former_parent_ids: SideTable[int] = SideTable(
             tables, sizes.PENDING_CHILD, is_paged=True, weight=0
+        )
+        #: The depth of each job that a running job has put at a limit (`capacity/depths.py`).
+        self.depths: SideTable[int] = SideTable(
+            tables, sizes.DEPTH, is_from_put=True, is_paged=True, weight=0
         )
         #: For a job that was replaced while it was reserved, the job that waits for its end.
         #: A dead job keeps its entry until it returns or is removed.

@@ -146,7 +146,7 @@ def test_only_started_work_passes_a_limit(is_disk_low):
     queue.reserve()
     assert type(only(queue.do(c.Put(ANN, 0, 0, 1_000, b"next", "mail")))) is r.Inserted
     assert queue.put(is_follow_up=False) == rejection
-    assert 50 < queue.fill(ANN) < 170
+    assert 40 < queue.fill(ANN) < 140  # each job has a depth
     assert queue.machine.space.is_exhausted
 
 

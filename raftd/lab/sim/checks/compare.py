@@ -75,6 +75,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
                 workflows.replacements.get(job.id, 0),
             ],
             "former parent": workflows.former_parent_ids.get(job.id) or 0,
+            "depth": workflows.depths.get(job.id) or 0,
         }
         for job in machine.jobs.values()
     }
@@ -263,6 +264,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             *workflows.members,
             *workflows.parent_ids,
             *workflows.former_parent_ids,
+            *workflows.depths,
             *workflows.replacements,
         }
         - jobs.keys(),
@@ -344,6 +346,7 @@ def describe_model(model: Model) -> list[Description]:
             "attempt": [job[name] for name in _ATTEMPT] if job["state"] == "reserved" else None,
             "group, parent, replacement": [job["group"], job["parent"], job["replacement"]],
             "former parent": job["former parent"],
+            "depth": job["depth"],
         }
         for id, job in model.jobs.items()
     }

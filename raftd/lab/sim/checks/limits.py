@@ -30,7 +30,8 @@ def check_memory(machine: StateMachine, stored_before_bytes: int, data: bytes) -
     exempt_bytes = (machine.watches + connections) * sizes.TUBE + machine.policies.dead * dead_bytes
     if is_old:  # nor for the empty result of a child, which is slightly larger than the child
         exempt_bytes += machine.workflows.child_count * (sizes.PINNED_RESULT - sizes.JOB)
-    max_bytes = space.memory_base_bytes + (4 + is_old) * limit_bytes // 16 + exempt_bytes
+    sixteenths = 4 + is_old + machine.rules.has_depths
+    max_bytes = space.memory_base_bytes + sixteenths * limit_bytes // 16 + exempt_bytes
     if usage.stored_bytes > max(max_bytes, stored_before_bytes):
         commands = getattr(c.decode_payload(data), "commands", ())
         require(

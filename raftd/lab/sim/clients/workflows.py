@@ -56,7 +56,8 @@ def choose_operation(
     if random.random() < 0.3:
         return choose_value(random, body)
     claim, may_overfill = random.choice(((None, True), (True, True), (True, False), (False, True)))
-    return replace(put, is_follow_up=claim, may_overfill=may_overfill)
+    running_job = reserved[-1][0] if claim and reserved else 0
+    return replace(put, is_follow_up=claim, may_overfill=may_overfill, running_job=running_job)
 
 
 def choose_import(

@@ -29,7 +29,7 @@ from raftd.lab.sim.model.users import OVER_QUOTA, Key, Refusal
 
 LEVEL = 9
 SWEEP_LEVEL = 10
-_TURNS_LEVEL = CAUSES_LEVEL = 11
+_TURNS_LEVEL = CAUSES_LEVEL = DEPTHS_LEVEL = 11
 JOB_TOO_BIG = 15
 VALUE_DELAY_MS = 100 * 365 * 86_400_000
 
@@ -48,6 +48,7 @@ class RequestCost:
         self.jobs, self.other, self.memory = jobs, other, memory
         self.bodies: list[bytes] = []
         self.disk, self.may_overfill = 0, False
+        self.running_job = self.depth = 0
         self.growth: dict[str, tuple[int, int]] = {}
 
     def add_put(self, model: Model, put: Any, tubes: list[str]) -> RequestCost:
@@ -84,6 +85,7 @@ class RequestCost:
         self.memory -= 350 + body_bytes(job["body"]) + 250 * bool(job["group"])
         self.memory -= details_bytes(job["headers"], job["time_limit"])
         self.memory -= 110 * bool(find_parent(model, job)) + notices_bytes(job["notices"])
+        self.memory -= 80 * bool(job["depth"])
         self.disk -= large_bytes(job["body"])
         if job["tube"] in self.growth:
             jobs, size = self.growth[job["tube"]]
@@ -99,13 +101,29 @@ def is_follow_up(model: Model, key: Key, claim: bool | None) -> bool:
     return claim and access.may_work(access.find_session_user(model, key))
 
 
+def is_at_limit(model: Model, cost: RequestCost) -> bool:
+    is_near = 0 < model.space["limit"] < model.usage[0] + cost.memory
+    return bool(is_near or model.is_memory_low or model.is_disk_space_low)
+
+
+def record_depths(model: Model, cost: RequestCost, first: int) -> None:
+    for id in model.jobs.keys() & range(first, first + cost.jobs):
+        model.jobs[id]["depth"] = cost.depth
+
+
 def admit(model: Model, user: access.User | None, cost: RequestCost, is_started: bool) -> Refusal:
     if any(len(body) > model.max_job_bytes for body in cost.bodies):
         return [JOB_TOO_BIG]
     size = sum(map(len, cost.bodies))
+    depth, memory = 0, cost.memory
+    if model.level >= DEPTHS_LEVEL and is_started and cost.running_job and is_at_limit(model, cost):
+        depth = model.jobs.get(cost.running_job, {"depth": 0})["depth"]
+        grows = memory + 80 * cost.jobs * bool(depth) + max(0, cost.disk) > 0
+        cost.depth = min(8, depth + grows)
+        memory += 80 * cost.jobs * bool(cost.depth)
     if model.level >= LEVEL:
         size += cost.other
-        if refusal := _check_space(model, cost, is_started):
+        if refusal := _check_space(model, cost, memory, is_started, depth):
             return refusal
     elif not is_started and (model.is_disk_space_low or model.is_memory_low):
         return [OUT_OF_MEMORY, None]
@@ -118,7 +136,7 @@ def admit(model: Model, user: access.User | None, cost: RequestCost, is_started:
     access.jobs_created(model, user, cost.jobs, size)
     if model.level < LEVEL:
         return None
-    added = (cost.memory, cost.memory, cost.memory + cost.disk)
+    added = (memory, memory, memory + cost.disk)
     model.usage = [used + more for used, more in zip(model.usage, added, strict=True)]
     return None
 
@@ -139,10 +157,12 @@ def _find_allowance(model: Model) -> int:
     return int(model.space["limit"]) * (3 if model.level >= budgets.LEVEL else 4) // 16
 
 
-def _check_space(model: Model, cost: RequestCost, is_started: bool) -> Refusal:
+def _check_space(
+    model: Model, cost: RequestCost, memory: int, is_started: bool, depth: int
+) -> Refusal:
     (queue, stored, disk), limit, space = model.usage, model.space["limit"], model.space
-    needs_memory = cost.memory > 0 and limit > 0
-    needs_disk = cost.memory + cost.disk > 0 and model.is_disk_space_low
+    needs_memory = memory > 0 and limit > 0
+    needs_disk = memory + cost.disk > 0 and model.is_disk_space_low
     if needs_memory and cost.memory > limit:
         return [JOB_TOO_BIG]
     if not is_started:
@@ -151,10 +171,11 @@ def _check_space(model: Model, cost: RequestCost, is_started: bool) -> Refusal:
         if lacks_memory or needs_disk:
             return lack(model, "memory" if lacks_memory else "disk")
         return None
-    is_near = 0 < limit < queue + cost.memory or model.is_memory_low or model.is_disk_space_low
-    if is_near and needs_memory and stored + cost.memory > space["base"] + _find_allowance(model):
+    max_stored = space["base"] + _find_allowance(model) + _find_allowance(model) // 24 * depth
+    max_disk = space["disk base"] + space["allowance"] + space["allowance"] // 24 * depth
+    if is_at_limit(model, cost) and needs_memory and stored + memory > max_stored:
         resource = "memory"
-    elif needs_disk and disk + cost.memory + cost.disk > space["disk base"] + space["allowance"]:
+    elif needs_disk and disk + memory + cost.disk > max_disk:
         resource = "disk"
     else:
         return None
@@ -239,7 +260,9 @@ def _measure(model: Model) -> int:
         stored += 350 + body_bytes(job["body"]) + 250 * bool(job["group"])
         stored += details_bytes(job["headers"], job["time_limit"]) + 50 * bool(job["ttl"])
         stored += text_bytes(job["unique"]) + 60 * bool(job["unique"] and not job["dead_reason"])
-        stored += 110 * bool(job["parent"]) + notices_bytes(job["notices"])
+        stored += (
+            110 * bool(job["parent"]) + 80 * bool(job["depth"]) + notices_bytes(job["notices"])
+        )
         other += 180 * bool(job["reserves"] or job["kicks"] or job["delay"])
         other += {"reserved": 200, "delayed": 160, "buried": 100}.get(job["state"], 0)
         other += 400 * job["has record"] + 80 * job["cancelled"]

@@ -37,7 +37,8 @@ def describe_children(model: Model, id: int) -> list[Any] | None:
     pending = _find_pending(model, id)
     buried = sum(job["state"] == "buried" for job in pending)
     outcomes = [parent["outcomes"].count(outcome) for outcome in _OUTCOMES]
-    return [parent["open"], len(parent["children"]), len(pending), buried, *outcomes]
+    total = len(parent["children"]) + parent["forgotten"]
+    return [parent["open"], total, len(pending), buried, *outcomes]
 
 
 def job_created(model: Model, job: Job, parent: int, open_ms: int) -> None:
@@ -45,7 +46,7 @@ def job_created(model: Model, job: Job, parent: int, open_ms: int) -> None:
         job["parent"] = parent
         model.parents[parent]["children"].append(job["id"])
     if open_ms:
-        new = {"open": True, "children": [], "outcomes": [], "cancelled": 0}
+        new = {"open": True, "children": [], "outcomes": [], "cancelled": 0, "forgotten": 0}
         model.parents[job["id"]] = new | {"due": model.now_ms + open_ms, "period": open_ms}
 
 

@@ -44,6 +44,7 @@ class PutFields(NamedTuple):
     may_overfill: bool = False
     is_retry: bool = False
     notices: Any = None
+    running_job: int = 0
 
     def with_notices(self, notices: Any) -> PutFields:
         return self._replace(notices=notices)
@@ -98,17 +99,21 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
         return _put_replacing(model, key, put, old, cost)
     if old is not None:
         return _put_duplicate(model, key, put, old, cost)
-    if refusal := admit_put(model, key, cost, put.is_follow_up):
+    if refusal := admit_put(model, key, cost, put.is_follow_up, put.running_job):
         return refusal
     first = model.last_id + 1
     for tube in tubes:
         for new in put.jobs:
             model.insert(PutFields(tube, *put[1:]), *new, is_waiting=put.open_ms > 0)
+    capacity.record_depths(model, cost, first)
     return [_INSERTED_MANY, first, count, False]
 
 
-def admit_put(model: Model, key: Key, cost: RequestCost, claim: bool | None = None) -> Refusal:
-    user = access.find_session_user(model, key)
+def admit_put(
+    model: Model, key: Key, cost: RequestCost, claim: bool | None = None, running_job: int = 0
+) -> Refusal:
+    user, reserved = access.find_session_user(model, key), model.reserved_by(key)
+    cost.running_job = running_job or (reserved[0]["id"] if len(reserved) == 1 else 0)
     return capacity.admit(model, user, cost, capacity.is_follow_up(model, key, claim))
 
 
@@ -118,7 +123,7 @@ def _put_duplicate(
     cost.growth = {}
     refusal = admit_put(model, key, cost) if model.level < 8 else None
     if model.level >= capacity.LEVEL and put.key:
-        refusal = admit_put(model, key, RequestCost(1, sizes.text_bytes(put.key)))
+        refusal = admit_put(model, key, RequestCost(1, sizes.text_bytes(put.key)), False)
     return refusal or [_INSERTED_MANY, old["id"], 1, True]
 
 
@@ -262,7 +267,7 @@ def _put_replacing(
             return [TUBE_FULL]
         cost.remove_job(model, queued)
         cost.growth = {}
-        if refusal := admit_put(model, key, cost, put.is_follow_up):
+        if refusal := admit_put(model, key, cost, put.is_follow_up, put.running_job):
             return refusal
         place = {}
         if queued["group"] == put.group and model.level >= tracking.DEPARTURES_LEVEL:
@@ -271,15 +276,16 @@ def _put_replacing(
                 place = {"position": queued["position"], "holds": queued["holds"]}
         model.remove(queued, "replaced")
         job = model.new_job(queued["id"], put, pri, ttr_ms, body)
-        job |= {"created": queued["created"], **place}
+        job |= {"created": queued["created"], "depth": cost.depth, **place}
         model.place(job, put, delay_ms, dependencies.is_waiting(queued))
         return [_INSERTED_MANY, job["id"], 1, True]
-    if refusal := admit_put(model, key, cost, put.is_follow_up):
+    if refusal := admit_put(model, key, cost, put.is_follow_up, put.running_job):
         return refusal
     if old is not None:
         policies.free_unique_key(old)
         old["replacement"] = model.last_id + 1
     id = model.insert(put, pri, delay_ms, ttr_ms, body, is_waiting=old is not None)
+    capacity.record_depths(model, cost, id)
     return [_INSERTED_MANY, id, 1, False]
 
 
@@ -313,6 +319,15 @@ def _is_in_cycle(model: Model, job: Job, cost: RequestCost, puts: list[PutFields
     return True
 
 
+def _is_forgotten(model: Model, job: Job, cost: RequestCost, puts: list[PutFields]) -> bool:
+    """Return whether a step removes the id of `job` from its parent."""
+    id = capacity.find_parent(model, job)
+    if not id or model.level < capacity.DEPTHS_LEVEL or not capacity.is_at_limit(model, cost):
+        return False
+    has_result = policies.policy_field(model, job, "retain") and not model.parents[id].get("lacked")
+    return not has_result and id in [put.parent for put in puts]
+
+
 def delete_and_put(
     model: Model, key: Key, reservation: list[int], operations: list[Any], result: bytes = b""
 ) -> list[Any]:
@@ -330,6 +345,8 @@ def delete_and_put(
         cost.add_put(model, put, [put.tube])
     cost.add_result(model, job, result)
     cost.remove_job(model, job)
+    is_forgotten = _is_forgotten(model, job, cost, puts)
+    cost.memory, cost.running_job = cost.memory - 9 * is_forgotten, id
     is_small = cost.jobs <= 1 and sum(map(len, cost.bodies)) <= len(job["body"])
     user = access.find_session_user(model, key)
     is_started = False not in [put.is_follow_up for put in puts]
@@ -345,6 +362,10 @@ def delete_and_put(
             return [capacity.JOB_TOO_BIG]
         job["lacks room"] = True
         return refusal
+    if is_forgotten and capacity.find_parent(model, job):
+        model.parents[job["parent"]]["children"].remove(id)
+        model.parents[job["parent"]]["forgotten"] += 1
     ids = [model.insert(put, *new) for put in puts for new in put.jobs]
+    capacity.record_depths(model, cost, ids[0])
     model.run_line_command(_DELETE, key, id, token, result)
     return [_INSERTED_MANY, ids[0], len(ids), False]

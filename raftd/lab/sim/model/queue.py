@@ -792,9 +792,12 @@ class Model:
     ) -> list[Any]:
         tube = tube or session["used"]
         put = PutFields(tube, [[pri, delay_ms, ttr_ms, body]])
-        if refusal := puts.admit_put(self, key, capacity.RequestCost().add_put(self, put, [tube])):
+        cost = capacity.RequestCost().add_put(self, put, [tube])
+        if refusal := puts.admit_put(self, key, cost):
             return refusal
-        return [INSERTED, self.insert(PutFields(tube), pri, delay_ms, ttr_ms, body)]
+        id = self.insert(PutFields(tube), pri, delay_ms, ttr_ms, body)
+        capacity.record_depths(self, cost, id)
+        return [INSERTED, id]
 
     def _put_run(self, key: Key, session: dict[str, Any], *fields: Any) -> list[Any]:
         pri, delay_ms, ttr_ms, bodies = fields
@@ -902,6 +905,7 @@ class Model:
             "holds": "",
             "parent": 0,
             "former parent": 0,
+            "depth": 0,
             "replacement": 0,
             "state": "new",
             "deadline": 0,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
@@ -11,6 +12,7 @@ from raftd.jobs.capacity import (
     admission,
     allowances,
     budgets,
+    depths,
     eviction,
     framework_results,
     memory_and_disk_limits,
@@ -97,6 +99,21 @@ def _wrong_resource(original: Any) -> Any:
 
 @mutant("follow-up treated as a producer", admission, "is_follow_up")
 def _follow_up_treated_as_a_producer(original: Any) -> Any:
+    return lambda *arguments: False
+
+
+@mutant("first stage takes the room of later stages", depths, "find_extension_bytes")
+def _first_stage_takes_all_room(original: Callable[[int, int], int]) -> Callable[[int, int], int]:
+    return lambda allowance_bytes, depth: original(allowance_bytes, depths.MAX_DEPTH)
+
+
+@mutant("jobs of running tasks have no depth", depths, "MAX_DEPTH")
+def _jobs_have_no_depth(original: int) -> int:
+    return 0
+
+
+@mutant("steps of a child grow its parent", successors, "_can_forget_child")
+def _steps_of_a_child_grow_its_parent(original: object) -> object:
     return lambda *arguments: False
 
 

@@ -23,6 +23,7 @@ from raftd.lab.sim.checks.final.altered_state import check_altered_state
 from raftd.lab.sim.checks.final.damaged_jobs import check_damaged_jobs, check_files_replaced
 from raftd.lab.sim.checks.final.draining import check_drains
 from raftd.lab.sim.checks.final.full_disks import check_full_disks
+from raftd.lab.sim.checks.final.pipelines import check_pipelines
 from raftd.lab.sim.checks.final.turns import check_turns
 from raftd.lab.sim.checks.states import compare_states
 from raftd.lab.sim.environment.process import Process
@@ -490,6 +491,7 @@ class ConvergenceCheck:
         compare_states(checks)
         for process in list(self._alive.values())[:1]:
             check_drains(process.node.machine, self._sim.options.seed)
+            check_pipelines(process.node.machine, self._sim.options.seed)
             check_turns(process.node.machine, self._sim.options.seed)
         batches = checks.model.batches
         if len(set(batches)) != len(batches):
