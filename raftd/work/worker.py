@@ -114,6 +114,7 @@ class JobWorker:
         self._control.call_later(CHECK_INTERVAL_S, self._check)
         if self._tasks is not None:
             (watchdog := self._tasks.watchdog).check()
+            self._tasks.check_pools()
             if watchdog.is_blocked_for_long or (watchdog.is_blocked and self._signals):
                 self._log_writer.use_thread()
         for attempt in self._lifecycle.find(Phase.RUNNING):

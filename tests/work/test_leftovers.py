@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
+from raftd.testing import make_job
+from raftd.work.control import CHECK_INTERVAL_S
+from raftd.work.outcome import Attempt
+from raftd.work.runners.executor import PoolCalls
+
 HANDLERS = """
-import asyncio, fcntl, logging
+import asyncio, fcntl, logging, time
 from concurrent.futures import ThreadPoolExecutor
 from asgiref.sync import sync_to_async
 from raftd.work import Retry, Snooze
@@ -14,6 +23,17 @@ from tasks import note, work
 async def query(job):
     note("awaiting " + job.text)
     await sync_to_async(work)(job)
+
+async def give_up(job):
+    if job.text == "healthy":
+        return await query(job)
+    call = asyncio.create_task(sync_to_async(time.sleep)(600))
+    await asyncio.wait([call], timeout=0.2)
+    if job.text == "raise":
+        raise ValueError
+    call.cancel()
+    if job.text == "query":
+        await query(job)
 
 pool = ThreadPoolExecutor(2)
 
@@ -63,6 +83,46 @@ def test_process_is_replaced_if_the_only_thread_of_asgiref_is_stuck(queue, worke
     assert f"job {stuck} in tube {workers.tube}: abandoned, " in log
     assert f"job {healthy} in tube {workers.tube}: released " in log
     assert "all threads of an executor are stuck; exiting with status 75" in log
+
+
+@pytest.mark.parametrize(
+    ("body", "is_done"), [("raise", False), ("return", True), ("query", False)]
+)
+def test_process_is_replaced_if_an_unwanted_call_blocks_a_job(body, is_done, queue, workers):
+    stuck, healthy = queue.put_many(workers.tube, [body, "healthy"])
+    process = workers.start("handlers:give_up", "--stop-timeout", "0", "--grace", "600")
+    assert queue.wait(healthy, 10).outcome == "done"
+    assert (queue.wait(stuck, 10).outcome == "done") == is_done
+    log = workers.stop(process)[1]
+    assert log.count(f"job {stuck} in tube {workers.tube}: abandoned a call that blocks") == 1
+    assert "all threads of an executor are stuck; exiting with status 75" in log
+
+
+def test_background_call_is_abandoned_only_after_it_has_blocked_jobs_for_a_minute():
+    pool, begun, may_end = ThreadPoolExecutor(1), threading.Event(), threading.Event()
+    loop = asyncio.new_event_loop()
+    calls, first, second = PoolCalls(loop, 1), make_job(), make_job()
+
+    def start_call(job):
+        loop.run_in_executor(pool, lambda: (begun.set(), may_end.wait()))
+
+    def is_stuck_after(duration_s, *jobs):
+        for _ in range(round(duration_s / CHECK_INTERVAL_S)):
+            calls.abandon_leftovers(set(jobs), timeout_s=1)
+        return pool in calls.find_stuck_pools()
+
+    try:
+        Attempt(first).call(start_call)
+        Attempt(second).call(start_call)
+        assert begun.wait(10)
+        assert not is_stuck_after(100, first, second)
+        assert not is_stuck_after(100, make_job())
+        assert not is_stuck_after(59, second)
+        assert is_stuck_after(2, second)
+    finally:
+        may_end.set()
+        pool.shutdown()
+        loop.close()
 
 
 def test_process_continues_while_a_pool_has_a_free_thread(queue, workers):

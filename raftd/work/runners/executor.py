@@ -1,11 +1,17 @@
-"""The calls that tasks run in thread pools. Cancelling a task does not end its threads."""
+"""The calls that tasks run in thread pools. Cancelling a task does not end its threads.
+
+A call is a *leftover* if its attempt has ended, or if its task has stopped waiting for it. The
+worker abandons the leftovers of an attempt that it stops. It abandons other leftovers only if they
+block a job, because a function may start a call in the background.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import threading
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from concurrent import futures
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -13,18 +19,38 @@ from functools import partial
 
 from raftd.client import Job
 from raftd.client.brokers.follow_ups import current_attempt
+from raftd.work.control import CHECK_INTERVAL_S
+from raftd.work.options import log
 from raftd.work.outcome import Attempt, FunctionAttempt
-from raftd.work.stuck_calls import MAX_ABANDONED, AbandonedCalls
+from raftd.work.stuck_calls import MAX_ABANDONED, AbandonedCalls, format_stack
 
 #: A subclass of ThreadPoolExecutor in Python 3.14 that pickles its calls, like a process pool.
 _INTERPRETER_POOL = getattr(futures, "InterpreterPoolExecutor", ())
+#: Seconds for which a background call may block jobs, if the stop timeout is shorter.
+_BACKGROUND_TIMEOUT_S = 60.0
 
 
 @dataclass(eq=False)
 class _Call:
     pool: ThreadPoolExecutor
     job: Job | None
+    #: Whether its future was cancelled or its attempt has failed, so it is not a background call.
+    is_unwanted: bool = False
+    #: Seconds for which it has run while unwanted, or has blocked jobs as a background call.
+    overrun_s: float = 0.0
+    #: Whether it is left to `abandon_threads`, because the stop timeout of its attempt runs.
+    is_stopping: bool = False
     is_abandoned: bool = False
+
+    def is_overdue(self, timeout_s: float) -> bool:
+        limit_s = timeout_s if self.is_unwanted else max(timeout_s, _BACKGROUND_TIMEOUT_S)
+        return self.is_abandoned or (self.overrun_s >= limit_s and not self.is_stopping)
+
+
+def _find_full_pools(calls: Iterable[_Call]) -> set[ThreadPoolExecutor]:
+    """Return the pools that accept calls, although the running `calls` occupy all their threads."""
+    counts = Counter(call.pool for call in calls)
+    return {pool for pool in counts if counts[pool] >= pool._max_workers and not pool._shutdown}
 
 
 class PoolCalls:
@@ -58,8 +84,19 @@ class PoolCalls:
         call = _Call(pool, attempt.job if isinstance(attempt, FunctionAttempt) else None)
         future = self._submit(executor, self._run, call, partial(func, *arguments))
         self._awaited[future] = call
-        future.add_done_callback(self._awaited.pop)
+        future.add_done_callback(self._future_done)
         return future
+
+    def _future_done(self, future: asyncio.Future[object]) -> None:
+        self._awaited.pop(future).is_unwanted |= future.cancelled()
+
+    def attempt_stopped(self, attempt: Attempt) -> None:
+        for call in self._running.copy().values():
+            call.is_stopping |= call.job is attempt.job
+
+    def attempt_failed(self, attempt: Attempt) -> None:
+        for call in self._awaited.values():
+            call.is_unwanted |= call.job is attempt.job
 
     def _run(self, call: _Call, function: Callable[[], object]) -> object:
         self._running[threading.current_thread()] = call
@@ -73,16 +110,38 @@ class PoolCalls:
     def abandon_threads(self, attempt: Attempt, abandoned: AbandonedCalls) -> None:
         """Add the threads that are running a call for `attempt` to `abandoned`."""
         for thread, call in self._running.copy().items():
-            if call.job is attempt.job:
+            if call.job is attempt.job and not call.is_abandoned:
                 call.is_abandoned = True
                 abandoned.add(attempt, thread, partial(self._runs, thread, call))
 
+    def abandon_leftovers(self, jobs: set[Job], timeout_s: float) -> None:
+        """Abandon the leftovers of each pool that the running `jobs` need, if all are overdue.
+
+        Call this method at each periodic check, which is its clock.
+        """
+        leftovers = {
+            thread: call
+            for thread, call in self._running.copy().items()
+            if call.is_unwanted or (call.job is not None and call.job not in jobs)
+        }
+        needed = {call.pool for call in self._awaited.copy().values() if call.job in jobs}
+        blocking = needed & _find_full_pools(leftovers.values())
+        for call in leftovers.values():
+            if call.is_unwanted or call.pool in blocking:
+                call.overrun_s += CHECK_INTERVAL_S
+        blocking -= {call.pool for call in leftovers.values() if not call.is_overdue(timeout_s)}
+        for thread, call in leftovers.items():
+            if call.pool in blocking and not call.is_abandoned:
+                call.is_abandoned = True
+                owner = f"job {call.job.id} in tube {call.job.tube}: " if call.job else ""
+                log.warning("%sabandoned a call that blocks jobs\n%s", owner, format_stack(thread))
+
+    def has_abandoned_call(self, job: Job) -> bool:
+        return any(call.is_abandoned and call.job is job for call in self._running.copy().values())
+
     def find_stuck_pools(self) -> set[ThreadPoolExecutor]:
         """Return the pools that accept calls, although all their threads are abandoned."""
-        pools = [call.pool for call in self._running.copy().values() if call.is_abandoned]
-        return {
-            pool for pool in pools if pools.count(pool) >= pool._max_workers and not pool._shutdown
-        }
+        return _find_full_pools(call for call in self._running.copy().values() if call.is_abandoned)
 
     def find_blocked_jobs(self) -> list[Job | None]:
         """Return the jobs whose tasks are waiting for a stuck pool."""

@@ -9,9 +9,10 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 
+from raftd.client.verdicts import Snooze
 from raftd.errors import RaftdError
 from raftd.work.bridge import BridgedJob
-from raftd.work.control import CHECK_INTERVAL_S, start_daemon
+from raftd.work.control import start_daemon
 from raftd.work.lifecycle import Lifecycle, Phase
 from raftd.work.options import EXIT_TIMEOUT_S, Functions, exit_later, is_async
 from raftd.work.outcome import Attempt
@@ -56,6 +57,26 @@ class TaskRunner:
         if not self.watchdog.is_blocked:
             self._call_soon(self._stop, attempt)
 
+    def check_pools(self) -> None:
+        """Restart the process if a pool is stuck, and end the attempts that wait for that pool."""
+        lifecycle, calls = self._lifecycle, self._pool_calls
+        if not self.watchdog.is_blocked:  # a call can be waiting for the loop
+            jobs = {attempt.job for attempt in lifecycle.find(Phase.RUNNING, Phase.STOPPING)}
+            calls.abandon_leftovers(jobs, lifecycle.options.stop_timeout_s + _ABANDON_DELAY_S)
+        if not calls.find_stuck_pools():
+            return
+        lifecycle.abandoned.request_restart("all threads of an executor are stuck")
+        lifecycle.stop()
+        blocked = calls.find_blocked_jobs()
+        for attempt in lifecycle.find_tasks():
+            if attempt.job in blocked and attempt.job.is_held:
+                if calls.has_abandoned_call(attempt.job):  # it could block each new process too
+                    attempt.error = TimeoutError("a call of the function blocks its thread pool")
+                    lifecycle.end(attempt)
+                else:
+                    lifecycle.release(attempt)
+                self._call_soon(attempt.interrupt, "the worker is stopping")
+
     def cancel_all(self) -> None:
         """Cancel the tasks after the grace period."""
         self._is_exiting = True
@@ -87,6 +108,8 @@ class TaskRunner:
         job = BridgedJob(attempt.job)
         await attempt.call_async(self._functions[job.tube], job, self._stop)
         attempt.context = copy_context()
+        if attempt.error is not None and not isinstance(attempt.error, Snooze):
+            self._pool_calls.attempt_failed(attempt)
         # The function may have replaced the CancelledError with another exception.
         is_interrupted = attempt.error is not None and (self._is_exiting or job.lost)
         if is_interrupted and not (job.cancelled or job.timed_out):
@@ -104,6 +127,7 @@ class TaskRunner:
         if not attempt.stop_reason:  # a job that is merely lost has no stop timeout
             attempt.interrupt()
         elif self._lifecycle.move(attempt, Phase.STOPPING):
+            self._pool_calls.attempt_stopped(attempt)
             attempt.interrupt()
             self._wait(self._lifecycle.options.stop_timeout_s, partial(self._cancel_again, attempt))
 
@@ -123,19 +147,6 @@ class TaskRunner:
         self._pool_calls.abandon_threads(attempt, self._lifecycle.abandoned)
         if (task := attempt.task) and self._lifecycle.end(attempt, has_returned=False):
             self._lifecycle.abandoned.add(attempt, task, lambda: not task.done())
-        if self._pool_calls.find_stuck_pools():
-            self._lifecycle.abandoned.request_restart("all threads of an executor are stuck")
-            self._lifecycle.stop()
-            self._release_blocked()
-
-    def _release_blocked(self) -> None:
-        """Until the process exits, release the jobs that would wait for a stuck pool."""
-        self._lifecycle.control.call_later(CHECK_INTERVAL_S, self._release_blocked)
-        blocked = self._pool_calls.find_blocked_jobs()
-        for attempt in self._lifecycle.find_tasks():
-            if attempt.job in blocked and attempt.job.is_held:
-                self._lifecycle.release(attempt)
-                self._call_soon(attempt.interrupt, "the worker is stopping")
 
 
 def run_loop(loop: asyncio.AbstractEventLoop, control: Callable[[], int]) -> int:
