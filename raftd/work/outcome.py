@@ -28,7 +28,7 @@ from raftd.client.calls.puts import mark_puts
 from raftd.client.calls.tracing import ProcessSpan
 from raftd.client.calls.workflows import FAILED_STEP
 from raftd.client.core.reservations import lost_reservation
-from raftd.client.errors import NO_ROOM_ERRORS, Refused, ResultGone, describe_error
+from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, Refused, ResultGone, describe_error
 from raftd.client.retry import Retry as Backoff
 from raftd.client.verdicts import Bury, DeadLetter, Retry, Snooze, limit_delay_s
 from raftd.common.reporting import printable
@@ -46,6 +46,8 @@ _warned_tubes: set[str] = set()
 #: The delays between the deletes of a job for whose result the cluster has no room.
 _DELETE_BACKOFF = Backoff(initial_s=0.2, longest_s=5.0)
 _HUNG_LOOP = "the function has blocked the event loop for too long"
+#: The cluster does not distinguish these causes. A command is another client.
+_LOST = "the reservation has expired, or was ended with the job's token"
 
 
 class CommandFailed(Exception):
@@ -309,7 +311,11 @@ class Attempt:
             self._time_limit_exceeded()
         name, detail = self.outcome.name, self.outcome.error
         if problem is not None and not job.timed_out:
-            self.warn(f"{name}, but not reported to the cluster, so the job may run again", problem)
+            event = f"{name}, but not reported to the cluster, so the job may run again"
+            if isinstance(problem, LostReservation):
+                self.warn(f"{event} unless another client has finished it", _LOST)
+            else:
+                self.warn(event, problem)
             return False
         level = logging.INFO if name in ("done", "snoozed", "cancelled") else logging.WARNING
         if self._result_problem and name == "done":
@@ -324,8 +330,8 @@ class Attempt:
     def log_interruption(self, is_released: bool) -> None:
         """Log an attempt that has no outcome."""
         if self.job.lost:
-            period = "time limit" if self.job.timed_out else "reservation"
-            self.warn(f"cancelled because the {period} has expired")
+            reason = "the time limit has expired" if self.job.timed_out else _LOST
+            self.warn(f"cancelled because {reason}")
         elif self.is_job_finished:
             self.warn("interrupted after the function had finished the job")
         elif self._began_s is None and self.job.expired:

@@ -162,3 +162,20 @@ def test_killed_guard_is_replaced(queue, workers):
     workers.wait_for("begun")
     process.kill()
     wait_for_exit([int((workers.directory / "pid").read_text())])
+
+
+@pytest.mark.parametrize(
+    ("ending", "ttr", "event"),
+    [("exit", 60, "unless another client has finished it"), ("sleep 600", 1, "cancelled because")],
+)
+def test_log_allows_for_a_job_that_was_finished_with_its_token(ending, ttr, event, queue, workers):
+    script = "echo $RAFTD_JOB_TOKEN >> notes; echo begun >> notes; "
+    script += f"until grep -q deleted notes; do sleep 0.02; done; {ending}"
+    job = queue.put(workers.tube, script, ttr=ttr)
+    process = workers.start("--exec", "sh")
+    workers.wait_for("begun")
+    queue.delete(job, int(workers.notes().split()[0]))
+    workers.note("deleted")
+    log = process.read_until(f"job {job} in tube")
+    assert event in log
+    assert "or was ended with the job's token" in log
