@@ -456,6 +456,14 @@ def test_invalid_command_line(arguments: list[str], error: str, workers: Any) ->
     assert "Traceback" not in log
 
 
+@pytest.mark.parametrize("code", ["None.get", "def __getattr__(name): name == 'work' and None.get"])
+def test_attribute_error_in_an_import_is_not_a_missing_function(code, workers):
+    (workers.directory / "broken.py").write_text(code)
+    status, log = workers.wait(workers.start("broken:work"))
+    assert status == 1
+    assert 'broken.py", line 1' in log
+
+
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_missing_token_file_is_reported_before_workers_start(processes: str, workers: Any) -> None:
     workers.url += "?token=missing.token"

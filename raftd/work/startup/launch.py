@@ -240,10 +240,14 @@ def _load_function(name: str) -> JobFunction:
         sys.path.insert(0, os.getcwd())  # for imports after a function has called `os.chdir`
     sys.path.insert(0, "")
     try:
-        function: JobFunction = attrgetter(path)(importlib.import_module(module))
+        imported = importlib.import_module(module)
     except ModuleNotFoundError as error:
         raise click.UsageError(f"cannot import {name!r}: no module named {error.name!r}") from None
+    try:
+        function: JobFunction = attrgetter(path)(imported)
     except AttributeError as error:
+        if error.name not in path.split("."):  # a lazy import or a property has failed
+            raise
         raise click.UsageError(f"cannot load function {name!r}: {error}") from None
     if not callable(function):
         raise click.UsageError(f"{name!r} is not a function")
