@@ -9,6 +9,8 @@ SCHEME = "raftd://"
 SECURE_SCHEME = "raftds://"
 _TLS_PARAMETERS = ("ca", "certificate", "key")
 _CREDENTIAL_PARAMETERS = ("token", "user", "password")
+#: The characters that `parse_qsl` interprets. `quote` fails for a file name that is not UTF-8.
+_ESCAPES = str.maketrans({"%": "%25", "&": "%26", "+": "%2B"})
 
 
 def without_secrets(url: str) -> str:
@@ -33,6 +35,16 @@ def describe_file(parameter: str, path: str) -> str:
 def to_absolute(path: str) -> str:
     """Return a file name that stays valid if the program changes its working directory."""
     return path if os.path.isabs(path) else os.path.join(os.getcwd(), path)
+
+
+def resolve_files(url: str) -> str:
+    """Return the URL with absolute names for the files that exist. Raises ValueError."""
+    pairs = []
+    for name, value in parse_parameters(url).items():
+        is_file = name != "user" and os.path.exists(value)
+        pairs.append(f"{name}={(to_absolute(value) if is_file else value).translate(_ESCAPES)}")
+    address, separator, _ = url.partition("?")
+    return address + separator + "&".join(pairs)
 
 
 def parse_parameters(url: str) -> dict[str, str]:

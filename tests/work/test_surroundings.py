@@ -12,11 +12,15 @@ from dataclasses import dataclass
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.client.calls import arguments
+from raftd.client.url import url_or_default
+from raftd.client.url_parameters import parse_parameters
 from raftd.testing import make_async_job, make_job
 from raftd.work import signals, supervisor
 from raftd.work.commands.runner import CommandRunner
+from raftd.work.options import WorkOptions
 from raftd.work.outcome import Attempt
 from raftd.work.runners.executor import PoolCalls
 from raftd.work.startup import launch
@@ -102,6 +106,36 @@ def test_modules_are_found_after_a_function_changes_directory(monkeypatch, tmp_p
     find_spec = launch._load_function("importlib.util:find_spec")
     monkeypatch.chdir(tmp_path.parent)
     assert find_spec("imported_late") is not None
+
+
+@pytest.mark.parametrize("source", ["option", "variable", "module"])
+def test_files_in_the_url_are_found_after_an_import_changes_directory(
+    source, monkeypatch, tmp_path
+):
+    start, url = tmp_path / "a+b&c%20", "raftds://127.0.0.1?ca=ca.pem&token=later&user=ca.pem"
+    start.mkdir()
+    (start / "ca.pem").touch()
+    monkeypatch.chdir(start)
+    monkeypatch.setenv("RAFTD_URL", url if source == "variable" else "raftd://127.0.0.1")
+
+    def load_function(name):
+        monkeypatch.chdir(tmp_path)
+        if source == "module":
+            monkeypatch.setenv("RAFTD_URL", url)
+        return print
+
+    worker = Mock(side_effect=InterruptedError)
+    monkeypatch.setattr("raftd.work.worker.JobWorker", worker)
+    monkeypatch.setattr(launch, "_load_function", load_function)
+    monkeypatch.setattr(launch, "_keep_loggers_enabled", Mock())
+    monkeypatch.setattr(launch, "_set_up_log", Mock())
+    options = WorkOptions(**dict.fromkeys(WorkOptions.__struct_fields__))
+    options = replace(options, url=url if source == "option" else None, concurrency=1)
+    with pytest.raises(InterruptedError):
+        launch._run(options, {"tube": "tasks:work"}, None, None)
+    ca = "ca.pem" if source == "module" else str(start / "ca.pem")
+    parameters = parse_parameters(url_or_default(worker.call_args.args[0].url))
+    assert parameters == {"ca": ca, "token": "later", "user": "ca.pem"}
 
 
 def test_async_function_that_returns_a_coroutine_fails():

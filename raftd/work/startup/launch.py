@@ -22,6 +22,8 @@ from msgspec.structs import replace
 from raftd.client.calls.jobs import check_subscription
 from raftd.client.core.connection import check_name
 from raftd.client.errors import Refused
+from raftd.client.url import url_or_default
+from raftd.client.url_parameters import resolve_files
 from raftd.common.diagnostics import handle_errors
 from raftd.errors import CommandRefused, describe_linux_requirement
 from raftd.system import IS_LINUX
@@ -153,7 +155,11 @@ def _run(
     if child is not None and names:
         child.guard_subprocesses()
     _keep_loggers_enabled()
+    url = url_or_default(options.url)
+    resolved_url = resolve_files(url)  # an import can change the working directory
     functions = {tube: _load_function(name) for tube, name in names.items()}
+    if url_or_default(options.url) == url:  # an import can also set $RAFTD_URL
+        options = replace(options, url=resolved_url)
     if (patcher := sys.modules.get("eventlet.patcher")) and patcher.is_monkey_patched("thread"):
         # Unlike gevent, eventlet leaves this class, whose waits would block all green threads.
         queue.SimpleQueue = queue._PySimpleQueue  # type: ignore[attr-defined, misc]
