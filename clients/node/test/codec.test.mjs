@@ -3,6 +3,7 @@ import fs from "node:fs";
 import { tmpdir } from "node:os";
 import path from "node:path";
 import { test } from "node:test";
+import { runInNewContext } from "node:vm";
 import { FrameReader, headerFor } from "../dist/core/frames.js";
 import { decode, encode } from "../dist/core/msgpack.js";
 import { python } from "./cluster.mjs";
@@ -65,6 +66,11 @@ test("the codec agrees with the Python one on generated values", async (t) => {
   t.after(() => fs.rmSync(directory, { recursive: true }));
   fs.writeFileSync(path.join(directory, "encodings"), JSON.stringify(encodings));
   await python(CHECKER, path.join(directory, "encodings"));
+});
+
+test("values from another realm are encoded like any others", () => {
+  const foreign = runInNewContext("[new Uint8Array([1]), new Map([[1, 2]])]");
+  assert.deepEqual(encode(foreign), encode([Buffer.from([1]), new Map([[1, 2]])]));
 });
 
 test("a truncated value is an error", () => {

@@ -1,5 +1,7 @@
 /** MessagePack (https://msgpack.org), without extension types. */
 
+import { isMap, isUint8Array } from "node:util/types";
+
 export type Value =
   null | boolean | number | bigint | string | Uint8Array | readonly Value[] | Map<Value, Value>;
 
@@ -36,11 +38,11 @@ class Writer {
       else this.#sized(0xd9, size);
       const offset = this.#reserve(size);
       this.#buffer.write(value, offset);
-    } else if (value instanceof Uint8Array) {
+    } else if (isUint8Array(value)) {
       this.#sized(0xc4, value.length);
       const offset = this.#reserve(value.length);
       this.#buffer.set(value, offset);
-    } else if (value instanceof Map) {
+    } else if (isMap(value)) {
       this.#container(0x80, 0xde, value.size);
       for (const item of [...value].flat()) this.write(item);
     } else {
