@@ -22,6 +22,14 @@ export function checkOptions(options: object, known: readonly string[]): void {
   if (unknown) throw new TypeError(`unknown option ${unknown}; expected ${known.join(", ")}`);
 }
 
+/** Accept any implementation of `AbortSignal`, such as that of jsdom or of a polyfill. */
+export function checkSignal(signal: AbortSignal): void {
+  const methods = [signal.addEventListener, signal.removeEventListener];
+  if (typeof signal.aborted !== "boolean" || methods.some((each) => typeof each !== "function")) {
+    throw invalid("signal", "an AbortSignal", signal);
+  }
+}
+
 export function tubeName(name: string): string {
   if (typeof name === "string" && TUBE_NAME.test(name)) return name;
   throw invalid("a tube name", "1 to 200 characters from A-Z a-z 0-9 - + / ; . $ _ ( )", name);

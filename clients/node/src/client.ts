@@ -188,7 +188,7 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     timeoutMs = this.#timeoutMs,
   ): Promise<T> {
     if (this.#closed) throw closedError();
-    signal?.throwIfAborted();
+    if (signal) prepareSignal(signal);
     let cancel = () => {};
     let interrupt = () => {};
     const reply = new Promise<T | RaftdError>((resolve) => {
@@ -200,7 +200,6 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     });
     const release = this.#driver.hold();
     this.#calls.set(reply, request.kind === "wait" ? interrupt : undefined);
-    if (signal) setMaxListeners(0, signal); // any number of calls can share a signal
     signal?.addEventListener("abort", interrupt);
 
     const result = await reply;
@@ -208,10 +207,27 @@ export class Client<Tubes extends object = Record<string, Untyped>> {
     this.#calls.delete(reply);
     release();
     if (!(result instanceof RaftdError)) return result;
-    signal?.throwIfAborted();
+    throwIfAborted(signal);
     Error.captureStackTrace(result); // show the caller instead of the socket's event handler
     throw result;
   }
+}
+
+/** Check a signal, and let any number of calls share it. Throws if it is invalid or aborted. */
+function prepareSignal(signal: AbortSignal): void {
+  check.checkSignal(signal);
+  throwIfAborted(signal);
+  try {
+    setMaxListeners(0, signal);
+  } catch {
+    // Only the signals of Node.js itself have this limit. It rejects all others.
+  }
+}
+
+/** Throw the reason of an aborted signal. Older implementations have no reason and no method. */
+function throwIfAborted(signal: AbortSignal | undefined): void {
+  if (!signal?.aborted) return;
+  throw signal.reason ?? new DOMException("the call was aborted", "AbortError");
 }
 
 function closedError(): RaftdError {

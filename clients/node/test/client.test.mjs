@@ -68,6 +68,21 @@ test("wait ends with the job, its timeout, its signal or the client", async (t) 
   await Promise.all([assert.rejects(queue.wait(second), /closed/), queue.close()]);
 });
 
+test("a signal of another implementation works", async (t) => {
+  const [queue, listeners] = [cluster.connect(t), new Set()];
+  const signal = {
+    aborted: false,
+    addEventListener: (_, listener) => listeners.add(listener),
+    removeEventListener: (_, listener) => listeners.delete(listener),
+  };
+  const pending = queue.wait(await queue.put("signal", { json: 1, signal }), { signal });
+  signal.aborted = true;
+  for (const listener of listeners) listener();
+  await assert.rejects(pending, { name: "AbortError" });
+  await assert.rejects(queue.put("signal", { json: 2, signal }), { name: "AbortError" });
+  assert.deepEqual([listeners.size, (await queue.stats("signal")).ready], [0, 1]);
+});
+
 test("close waits for pending puts, and rejects later calls", async (t) => {
   const queue = cluster.connect(t);
   const pending = queue.put("close", { json: 1 });
@@ -89,9 +104,11 @@ test("invalid arguments are named", async (t) => {
     [{ json: 1, headers: new Map([["a", "b"]]) }, /headers must be a plain object/],
     [{ json: 1, headers: new Headers({ a: "b" }) }, /headers must be a plain object/],
     [{ json: 1, unique: "👍"[0] }, /unique must be valid Unicode/],
+    [{ json: 1, signal: { throwIfAborted() {} } }, /signal must be an AbortSignal/],
   ]) {
     await assert.rejects(queue.put("invalid", options), { name: "TypeError", message });
   }
+  assert.equal(await queue.stats("invalid"), undefined);
   for (const options of [60_000, { delay: 1 }, { delayMs: Number.NaN }, { delayMs: -1 }, {}]) {
     assert.throws(() => new Snooze(options), TypeError);
     assert.throws(() => new Retry("later", options), TypeError);
