@@ -85,11 +85,11 @@ function build(tube: string, payloads: Payload[], options: PutOptions): Put {
   check.integer("priority", priority, 0, 0xffff_ffff);
   check.record("headers", headers);
   if (!Array.isArray(copyTo)) throw check.invalid("copyTo", "an array", copyTo);
-  const delayMs = toDelayMs(options);
+  const delay = toDelay(options);
   const ttrMs = check.duration("ttrMs", options.ttrMs ?? DEFAULT_TTR_MS);
   return {
     tube: check.tubeName(tube),
-    jobs: payloads.map((payload) => [priority, delayMs, ttrMs, toBody(payload)]),
+    jobs: payloads.map((payload) => [priority, delay, ttrMs, toBody(payload)]),
     idempotencyKey: idempotencyKey === undefined ? "" : check.key("idempotencyKey", idempotencyKey),
     unique: options.unique === undefined ? null : toUnique(options.unique),
     takesDefaultPriority: options.priority === undefined,
@@ -116,11 +116,11 @@ function toBody({ json, body }: Payload): Buffer {
     : check.invalid("body", "a string or a Uint8Array", body);
 }
 
-function toDelayMs({ delayMs, runAt }: JobOptions): number {
+function toDelay({ delayMs, runAt }: JobOptions): number | Date {
   if (runAt === undefined) return check.duration("delayMs", delayMs ?? 0);
   if (delayMs !== undefined) throw new TypeError("delayMs and runAt cannot be combined");
   if (!isDate(runAt) || Number.isNaN(+runAt)) throw check.invalid("runAt", "a valid Date", runAt);
-  return Math.max(0, +runAt - Date.now());
+  return new Date(+runAt); // the caller may change its Date before the put is sent
 }
 
 function toUnique(unique: string | UniqueOptions): Unique {

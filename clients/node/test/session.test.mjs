@@ -22,6 +22,12 @@ function attach() {
   const hello = encode(["c", 1, 99, 1, 1, 0, 0, 0, protocol.LEVEL]);
   receive(Buffer.concat([Buffer.from("raftd-client\x01"), hello]));
   receive(encode([-1, 1, members(1)]));
+  /** Return the operations that the session sends. */
+  const send = () => {
+    session.flush();
+    const requests = new FrameReader().push(connection.takeOutput()).map((body) => decode(body));
+    return requests.filter(([tag]) => tag === OPERATION).map((request) => request[4]);
+  };
   return {
     session,
     link: session.link,
@@ -30,12 +36,9 @@ function attach() {
     submit(request, count = 1) {
       for (let index = 0; index < count; index++) session.submit(request, ignore);
     },
+    send,
     /** Return the tags of the operations that the session sends. */
-    flush() {
-      session.flush();
-      const requests = new FrameReader().push(connection.takeOutput()).map((body) => decode(body));
-      return requests.filter(([tag]) => tag === OPERATION).map((request) => request[4][0]);
-    },
+    flush: () => send().map(([tag]) => tag),
   };
 }
 
@@ -49,6 +52,20 @@ test("after a block, only puts wait for the reply to a ping, and only once", () 
   receive(encode([-3, 0, [42]]));
   block(5000);
   assert.deepEqual(flush(), [PUT]);
+});
+
+test("the delay until runAt is computed when a put or a successor is sent", (t) => {
+  const now = t.mock.method(Date, "now", () => 0);
+  const { submit, send } = attach();
+  const at = (ms) => toPut("tube", { body: "x", runAt: new Date(ms) });
+  submit(protocol.removeAndPut(JOB, [at(6000)]));
+  for (const each of [at(7000), at(1000), toPut("tube", { body: "x", delayMs: 9 })]) {
+    submit(protocol.put(each));
+  }
+  now.mock.mockImplementation(() => 5000);
+  const [[, , [successor]], merged] = send();
+  const delays = ([, , jobs]) => jobs.map(([, delayMs]) => delayMs);
+  assert.deepEqual([delays(successor), delays(merged)], [[1000], [2000, 0, 9]]);
 });
 
 test("a client that is mostly blocked leaves a silent node after three pings", () => {

@@ -25,7 +25,8 @@ export type Fields = any[];
 export interface Request<T = unknown> {
   /** An operation changes the queue. A wait is a read that the node holds for a while. */
   readonly kind: "operation" | "read" | "wait";
-  readonly fields: readonly Value[];
+  /** Return the fields to send now. The delay of a job can depend on the current time. */
+  fields(): readonly Value[];
   /** The arguments, if the operation is a put. */
   readonly put?: Put;
   /** Whether the request overtakes those that have not been sent. */
@@ -35,8 +36,9 @@ export interface Request<T = unknown> {
 
 /** Encode a request. An operation also confirms the replies to all IDs below `answered`. */
 export function encodeRequest({ kind, fields, put }: Request, id: number, answered = 0): Buffer {
-  if (kind === "operation") return encode([20, id, answered, [], fields, put?.runAtMs ?? null]);
-  return encode([...fields.slice(0, 1), id, ...fields.slice(1)]);
+  if (kind === "operation") return encode([20, id, answered, [], fields(), put?.runAtMs ?? null]);
+  const [tag = null, ...rest] = fields();
+  return encode([tag, id, ...rest]);
 }
 
 /** Decode a reply. Throws if it is malformed. */
@@ -134,11 +136,11 @@ export function decodeHello(body: Buffer): NodeHello {
 }
 
 function read<T>(fields: Value[], parse: Request<T>["parse"]): Request<T> {
-  return { kind: "read", fields, parse };
+  return { kind: "read", fields: () => fields, parse };
 }
 
 function operation<T>(fields: Value[], parse: Request<T>["parse"]): Request<T> {
-  return { kind: "operation", fields, parse };
+  return { kind: "operation", fields: () => fields, parse };
 }
 
 function ignore(): void {}
@@ -155,7 +157,8 @@ export const members = read([9], ([, , , , [clusterId, , , , nodes]]) => ({
 
 // -- putting jobs ---------------------------------------------------------------------------------
 
-export type NewJob = readonly [priority: number, delayMs: number, ttrMs: number, body: Buffer];
+/** The delay is a number of milliseconds, or the time at which it ends. */
+export type NewJob = readonly [priority: number, delay: number | Date, ttrMs: number, body: Buffer];
 export type Unique = readonly [
   key: string,
   untilReserved: boolean,
@@ -177,19 +180,24 @@ export interface Put {
   readonly headers: readonly (readonly [string, string])[];
   readonly timeLimitMs: number;
   readonly group: string;
-  /** The time from which the delay was computed. It stays the same if the put is repeated. */
+  /** The time at which the delay ends. It stays the same if the put is repeated. */
   readonly runAtMs: number | null;
 }
 
 /** Put jobs atomically. The result is their IDs. */
 export function put(put: Put): Request<number[]> {
-  const fields = [
-    ...[1, put.tube, put.jobs, put.idempotencyKey, EMPTY, put.unique],
+  const fields = () => [
+    ...[1, put.tube, put.jobs.map(withDelayMs), put.idempotencyKey, EMPTY, put.unique],
     ...[put.takesDefaultPriority, put.takesDefaultTtr, put.ttlMs, put.copyTo, put.onlyExisting],
     ...[put.headers, put.timeLimitMs, put.group],
   ];
   const parse = ([, first, length]: Fields) => Array.from({ length }, (_, index) => first + index);
   return { kind: "operation", fields, put, parse };
+}
+
+function withDelayMs([priority, delay, ttrMs, body]: NewJob): Value {
+  const delayMs = typeof delay === "number" ? delay : Math.max(0, +delay - Date.now());
+  return [priority, delayMs, ttrMs, body];
 }
 
 /** Cancel a job. The result is whether it exists. */
@@ -299,8 +307,8 @@ export function deadLetter(job: Delivery, { message, stack }: Failure): Change {
 
 /** Delete a job and put its successors, or do neither. */
 export function removeAndPut(job: Delivery, puts: readonly Put[], result: Buffer = EMPTY): Change {
-  const fields = [28, [job.id, job.token], puts.map((one) => put(one).fields), result];
-  return operation(fields, ([tag, ids]) => (tag === 26 ? ids : []));
+  const fields = () => [28, [job.id, job.token], puts.map((one) => put(one).fields()), result];
+  return { kind: "operation", fields, parse: ([tag, ids]) => (tag === 26 ? ids : []) };
 }
 
 // -- reading --------------------------------------------------------------------------------------
@@ -354,7 +362,7 @@ export function wait(id: number, timeoutMs: number): Request<JobResult | "pendin
     outcome === "pending" || outcome === "unknown"
       ? outcome
       : Object.assign(new Content(result ?? EMPTY), { id, tube, outcome, failures, error });
-  return { kind: "wait", fields: [36, id, timeoutMs], parse };
+  return { kind: "wait", fields: () => [36, id, timeoutMs], parse };
 }
 
 /** The number of jobs in each state. A `blocked` job waits for its group. */
