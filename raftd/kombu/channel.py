@@ -32,7 +32,6 @@ from raftd.client import (
     NotAuthorized,
     Refused,
     Stats,
-    TubeFull,
     Unreachable,
     internal,
 )
@@ -61,6 +60,7 @@ from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.base import Call
 from raftd.client.calls.rights import ReadRights
 from raftd.client.core.core import Core
+from raftd.client.errors import NO_ROOM_ERRORS
 from raftd.client.internal import SessionKey
 from raftd.kombu.batch import PublishBatch
 from raftd.kombu.bindings import read_bindings, warn_of_hidden_bindings
@@ -530,11 +530,12 @@ class Channel(virtual.Channel):
     ) -> tuple[bool, Lifetime]:
         """Declare a tube. Return whether it is new, and its lifetime with the declaring session.
 
-        A worker starts even if the tube lacks room, because only workers can make room.
+        A worker starts even if the tube lacks room, because only workers can make room. Its quota
+        can still count the tubes of a worker that has crashed.
         """
         try:
             is_new = self._declare(self._find_timeout(), tube, lifetime, ttl_s)
-        except TubeFull as error:
+        except NO_ROOM_ERRORS as error:
             if not celery_worker_created.is_set() or current_attempt.get() is not None:
                 raise
             log.warning("could not declare %s, so this worker can miss messages: %s", tube, error)

@@ -18,7 +18,7 @@ import pytest
 kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
 
 # These imports follow `importorskip`, because `raftd.kombu` requires kombu.
-from raftd.client import Client, Refused, TubeFull, Unreachable, internal  # noqa: E402
+from raftd.client import Client, OverQuota, Refused, TubeFull, Unreachable, internal  # noqa: E402
 from raftd.client.brokers import support  # noqa: E402
 from raftd.client.brokers.batches import call_all  # noqa: E402
 from raftd.client.brokers.follow_ups import publish  # noqa: E402
@@ -27,6 +27,7 @@ from raftd.client.calls import tubes as tube_calls  # noqa: E402
 from raftd.kombu import from_tube, routes, to_tube  # noqa: E402
 from raftd.kombu.transport import _find_url  # noqa: E402
 from raftd.limits import MAX_CREDIT  # noqa: E402
+from raftd.schema.operations import Declare  # noqa: E402
 from raftd.testing.local_cluster import free_ports, wait_for  # noqa: E402
 from tests.client.harness import reject_operations  # noqa: E402
 
@@ -637,6 +638,13 @@ def test_only_monitoring_events_are_dropped_while_disconnected(connection, raftd
     with patch.object(Client, "last_error", "Connection refused"):
         connection.Producer(exchange=exchange).publish("a", routing_key="a", delivery_mode=1)
     assert raftd.stats(f"{name}-queue").ready == stored
+
+
+def test_worker_starts_although_its_quota_of_tubes_is_used_up(connection, monkeypatch, caplog):
+    monkeypatch.setattr(support.celery_worker_created, "is_set", lambda: True)
+    reject_operations(monkeypatch, lambda what: OverQuota("") if type(what) is Declare else None)
+    kombu.Queue("mailbox", auto_delete=True)(connection.default_channel).declare()
+    assert "could not declare mailbox" in caplog.text
 
 
 def test_consumers_of_closed_connections_can_be_cancelled(connection):
