@@ -39,7 +39,7 @@ from raftd.client.errors import (
 )
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
-from raftd.errors import FrameError, RaftdError, UnknownUser
+from raftd.errors import FrameError, HelloRefused, RaftdError, UnknownUser
 from raftd.limits import (
     MAX_JOB_BYTES_CEILING,
     MAX_OLD_RESULT_BYTES,
@@ -320,6 +320,8 @@ class Requests(ABC):
                     return False
         except (UnknownUser, FrameError) as error:
             self._link.problem = str(error)
+            if isinstance(error, HelloRefused):
+                self._link.refusal = self.nodes.current, str(error)
             # A node at a learned address may belong to another cluster, with other users.
             if isinstance(error, UnknownUser) and not self.nodes.current.ip:
                 self._fail_unsent_requests(NotAuthorized(str(error)))

@@ -11,6 +11,7 @@ from raftd.client.core import deletes
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, Refused, Unreachable
 from raftd.limits import MAX_WAITING_RESERVES
+from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.search import Search
@@ -418,6 +419,22 @@ def test_worker_reports_an_outage_once(operation, count):
         assert messages == ["no node is reachable; retrying: refused"] * count
     peer.attach()
     assert messages[1:] == ["reconnected to a node"] * count
+
+
+def test_node_that_is_down_does_not_hide_the_refusal_of_another_node():
+    core = Peer(2).core
+    core.nodes.choose(0)
+    port = core.address[1]
+    core.connected(0)
+    assert not core.received(
+        w.encode_response(w.Answer(0, 0, w.Failed(AdminOutcome.BUSY, "no slot"))), 0
+    )
+    core.lost(0, "")
+    assert core.last_error == "no slot"
+    for expected in (f"down; node:{port}: no slot", "down", "down"):
+        core.nodes.choose(0)
+        core.lost(0, "down")
+        assert core.last_error == expected
 
 
 def test_new_fields_are_not_sent_to_an_old_node():
