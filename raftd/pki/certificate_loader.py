@@ -138,6 +138,11 @@ class Certificates:
         """Seconds until the first certificate or revocation list expires."""
         return (self.expires - datetime.now(UTC)).total_seconds()
 
+    @property
+    def revoked_count(self) -> int:
+        """Number of certificates in the revocation lists."""
+        return len(self._revocations)
+
     def find_expiring(self) -> list[tuple[str | None, float]]:
         """Return the name and the remaining seconds of each certificate that expires soon.
 

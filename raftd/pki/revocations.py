@@ -63,6 +63,9 @@ class Revocations:
                 if isinstance(found, x509.UnrecognizedExtension):
                     self._key_hashes.add(found.value.removeprefix(_KEY_HASH_TAG))
 
+    def __len__(self) -> int:
+        return len(self._serials)
+
     def __contains__(self, certificate: CertificateId) -> bool:
         issuer, serial, digest = certificate
         return digest in self._key_hashes or (issuer, serial) in self._serials

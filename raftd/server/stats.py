@@ -148,6 +148,7 @@ def describe_problems(
         largest=tuple(holder for holder in holders if holder.tube in readable),
         are_disks_too_small=overload.disk is not None and overload.disk.is_too_small,
         stop_intent=context.stop_intent,
+        revoked_count=context.certificates.revoked_count if context.certificates else None,
     )
 
 

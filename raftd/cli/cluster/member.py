@@ -307,7 +307,8 @@ def member_replace(
 @click.option(
     "--allow-shutdown",
     is_flag=True,
-    help="Also return if all running voters are waiting to stop.",
+    help="Also return if all running voters are waiting to stop, or if the node's revocation list "
+    "is outdated.",
 )
 @admin_options()
 def member_wait_safe(

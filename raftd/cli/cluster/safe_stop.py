@@ -83,6 +83,13 @@ class SafeStop:
             return Safety(True, "the cluster has no quorum to lose")
         if self._allows_shutdown and others and all(each.stop_intent for each in others.values()):
             return Safety(True, "all running voters are stopping")
+        # Kubernetes no longer updates the files of a pod that it has deleted.
+        if (
+            self._allows_shutdown
+            and own in statuses
+            and statuses[own].lacks_revocations(others.values())
+        ):
+            return Safety(True, f"node {own} admits certificates that have been revoked")
         missing = format_nodes(voters - staying - {own})
         return Safety(False, f"the quorum needs node {own}; voters that are not ready: {missing}")
 

@@ -86,6 +86,12 @@ class DetailedStatus(w.Status, frozen=True, array_like=True, tag=40):
     largest: tuple[w.Holder, ...] = ()
     are_disks_too_small: bool = False
     stop_intent: w.StopIntent = ""
+    revoked_count: int | None = None
+
+    def lacks_revocations(self, others: Iterable[DetailedStatus]) -> bool:
+        """Return whether another node refuses more certificates than this node."""
+        count = self.revoked_count
+        return count is not None and any((other.revoked_count or 0) > count for other in others)
 
 
 #: The status of each node, or the reason why it is not available.
@@ -288,6 +294,11 @@ def render(results: Results, width: int, concerns: Iterable[str] = ()) -> Render
         else:
             rows.append(_row(address, result, leader))
             warnings += _node_warnings(result)
+            if result.lacks_revocations(replies):
+                warnings.append(
+                    f"node {result.node} admits certificates that other nodes refuse: give it the "
+                    "current revocation list"
+                )
             if leader is not None and not result.leader:
                 warnings.append(
                     f"node {result.node} has no contact with the leader, node {leader.node}: other "

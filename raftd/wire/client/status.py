@@ -133,7 +133,7 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     `is_diverged` means that the node is being rebuilt. `disputed_with` are the nodes with another
     state, while no majority agrees. `are_disks_too_small` means that puts are rejected for lack of
     disk space, and that deleting jobs would not help. `stop_intent` is that of a recent
-    `StopIntentRequest`.
+    `StopIntentRequest`. `revoked_count` is the size of the node's revocation lists, if it uses TLS.
     """
 
     count: int
@@ -155,6 +155,7 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     largest: Annotated[tuple[Holder, ...], Since(10)] = ()
     are_disks_too_small: Annotated[bool, Since(11)] = False
     stop_intent: Annotated[StopIntent, Since(11)] = ""
+    revoked_count: Annotated[int | None, Since(11)] = None
 
 
 class ScrubRequest(BaseRequest, frozen=True, tag=41):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import product
 from random import Random
 from subprocess import PIPE, Popen
@@ -10,11 +11,12 @@ import pytest
 
 from raftd.cli.cluster.safe_stop import SafeStop
 from raftd.cli.cluster.status import DetailedStatus
+from raftd.pki.authority import create_revocation_list, new_client, write
 from raftd.raft.messages import Configuration
 from raftd.server.context import ServerContext
 from raftd.wire.client import Members, Status
 from tests.cli.harness import RAFTD, run
-from tests.processes.secure import SecureCluster
+from tests.processes.secure import CLUSTER, SecureCluster
 
 
 def status(**fields):
@@ -136,6 +138,27 @@ def test_command_returns_when_the_third_node_is_back(tmp_path):
             cluster.start(3)
             assert waiting.stdout.read().startswith("safe to stop: nodes 2, 3 form a quorum")
         assert "voters that are not ready: 1" in wait_safe(2, "--wait", "0").stderr
+
+
+@pytest.mark.slow
+def test_node_that_has_missed_a_revocation_does_not_keep_waiting(tmp_path):
+    cluster = SecureCluster(tmp_path, 3)
+    cluster.tls_options["crl"] = "tls/crl-{node}.pem"
+    stolen = new_client(cluster.authority, CLUSTER, "stolen", 30).certificate
+    for node, revoked in {1: [], 2: [stolen], 3: [stolen]}.items():
+        crl = create_revocation_list(cluster.authority, revoked, None)
+        write(cluster.files / f"crl-{node}.pem", crl)
+    with cluster:
+        cluster.leader()
+        cluster.kill(3)
+
+        def wait_safe(node, *options):
+            return run("member", "wait-safe", "--url", cluster.url(node), "--wait", "0", *options)
+
+        assert "node 1 admits certificates" in wait_safe(1, "--allow-shutdown").stdout
+        assert "the quorum needs node 1" in wait_safe(1).stderr
+        table = run("status", "--url", cluster.url(1, 2)).stdout
+        assert re.findall(r"node (\d) admits certificates", table) == ["1"]
 
 
 @pytest.mark.slow
