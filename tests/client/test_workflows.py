@@ -88,6 +88,12 @@ def test_replacing_keeps_the_id(queue, tube):
     assert (job.id, job.text, job.unique, job.left <= 600) == (id, "new", "k", True)
 
 
+@pytest.mark.parametrize(("key", "keys"), [(0, ["0", "0/1"]), ("", ["", ""]), (None, ["", ""])])
+def test_each_batch_of_children_has_its_own_key(small_batches, key, keys):
+    calls = children.put_in_batches(1, "t", [b"same"] * 6, {"key": key})
+    assert [call.operation.key for call in calls] == keys
+
+
 def test_parent_runs_after_its_block_and_its_children(queue, tube, small_batches):
     work = f"{tube}.children"
     queue.set_policy(work, {"retain_s": 600, "ordered": True})

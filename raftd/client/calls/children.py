@@ -77,7 +77,7 @@ def put_in_batches(
     check_options(options)
     key = options.get("key")
     for number, batch in enumerate(_split(bodies)):
-        if key and number:
+        if number and key is not None and key != "":
             options = {**options, "key": f"{arguments.key('key', key)}/{number}"}
         yield trace_put(puts.put(tube, batch, PutOptions(parent=parent, **options)))
 
