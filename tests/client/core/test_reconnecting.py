@@ -12,6 +12,7 @@ import pytest
 from raftd.client import Unreachable
 from raftd.client.core import connection
 from raftd.testing.local_cluster import wait_for
+from tests.client.core.harness import Peer
 from tests.client.variants import VARIANTS
 
 
@@ -68,3 +69,16 @@ def test_name_resolution_error_is_reported(name, monkeypatch):
         with pytest.raises(Unreachable):
             queue.connect(0.05)
         wait_for(lambda: error.strerror in queue.last_error, 5)
+
+
+@pytest.mark.parametrize("nodes", [1, 3, 5])
+def test_each_node_is_tried_every_two_seconds_in_a_long_outage(nodes):
+    peer, attempts = Peer(nodes), []
+    while peer.now_s < 45:
+        if peer.core.wants_connection(peer.now_s):
+            attempts.append(peer.now_s)
+            peer.core.lost(peer.now_s, "refused")
+        peer.later(0.01)
+    rounds = [end - start for start, end in zip(attempts, attempts[nodes:], strict=False)]
+    assert max(rounds) < 2.1
+    assert rounds[-1] >= 1
