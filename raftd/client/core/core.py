@@ -50,15 +50,14 @@ class Core(Subscriptions):
             self.on_outage("reconnected to a node")
         for subscription in self._subscriptions.values():
             self._send_credit(subscription)
-        while self._unsent_subscriptions:
-            self._subscribe(self._unsent_subscriptions.pop(0), now_s)
         if self._level >= r.StopNotice.since:  # a touch recovers a notice that was lost
             self._touch(list(self.reservations), now_s)
 
     def _session_ended(self) -> list[Callable[[], object]]:
         """Discard the session's reservations, and queue its subscriptions for the new session."""
         calls: list[Callable[[], object]] = []
-        self._unsent_subscriptions += self._subscriptions.values()
+        for subscription in self._subscriptions.values():
+            self._enqueue_subscription(subscription)
         self._subscriptions = {}
         for reservation in self.reservations.values():
             reservation.withhold_credit()  # before the client subscribes again
@@ -75,9 +74,6 @@ class Core(Subscriptions):
         return calls + super()._session_ended()
 
     def _fail_unsent_requests(self, error: RaftdError) -> None:
-        subscriptions, self._unsent_subscriptions = self._unsent_subscriptions, []
-        for subscription in subscriptions:
-            subscription.fail(error)
         self._enqueue_deletes()
         super()._fail_unsent_requests(error)
 
@@ -155,10 +151,10 @@ class Core(Subscriptions):
         """
         subscriptions = [*self._subscriptions.values(), *self._unsent_subscriptions]
         for subscription in subscriptions:
+            self._cancel_if_unsent(subscription)
             if keeps_jobs:
                 self.unsubscribe(subscription, now_s)
             subscription.client_closed()
-        self._unsent_subscriptions.clear()
         end = partial(self.submit, operations.End(keeps_jobs), now_s, now_s + timeout_s, done)
         if not self._session:
             self.is_closed = True  # so that a late hello does not start a session

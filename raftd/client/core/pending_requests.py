@@ -73,7 +73,8 @@ _OUTCOMES = (*_DELETES, operations.Fail, operations.Bury, operations.DeadLetter)
 #: The operations on reservations and subscriptions, which end with their session anyway.
 _OF_THE_SESSION = (
     *(*_OUTCOMES, operations.Release, operations.Touch, operations.StartJobs),
-    *(operations.ReportProgress, operations.Flow, operations.StopReserving, operations.End),
+    *(operations.ReportProgress, operations.Subscribe, operations.Flow, operations.StopReserving),
+    operations.End,
 )
 #: An operation without an effect, whose reply shows that all earlier operations have ended.
 FLUSH = operations.Touch([(0, 0)])
@@ -121,6 +122,8 @@ class _PendingOperation(msgspec.Struct, eq=False):
     is_abandoned: bool = False
     #: Time at which the timeout of a reserve ends, if the client has postponed the reserve.
     wait_until_s: float = inf
+    #: Sends the actual operation if `operation` only keeps its place in the queue.
+    send: Callable[[float], None] | None = None
 
     def shorten_wait(self, now_s: float) -> None:
         """Deduct the time since the first call of this method from the timeout of a reserve."""
@@ -689,7 +692,10 @@ class Requests(ABC):
                     postponed.append(pending)
                     continue
             try:
-                self._write(pending, now_s)
+                if pending.send is None:
+                    self._write(pending, now_s)
+                else:
+                    pending.send(now_s)
             except Refused as error:
                 if not pending.is_abandoned:
                     rejected.append((pending.done, error))

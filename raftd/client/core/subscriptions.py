@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 
 from raftd.client.core.connection import Link
-from raftd.client.core.pending_requests import ignore
+from raftd.client.core.pending_requests import Done, ignore
 from raftd.client.core.reservations import Reservation, ReservedJobs, Subscription
 from raftd.client.errors import OutcomeUnknown, Refused
 from raftd.errors import RaftdError
@@ -38,7 +38,8 @@ class Subscriptions(ReservedJobs):
     def __init__(self, link: Link, name: str, random: Random, cluster: str) -> None:
         super().__init__(link, name, random, cluster)
         self._subscriptions: dict[int, Subscription] = {}  # by id
-        self._unsent_subscriptions: list[Subscription] = []  # to be sent after the next hello
+        #: The subscriptions that wait among the unsent operations, with their callbacks.
+        self._unsent_subscriptions: dict[Subscription, Done] = {}
         self._stopping = 0  # number of pending operations from `_stop_reserving` and `hand_back`
         self._on_stopped: Callable[[], object] = ignore
 
@@ -47,16 +48,36 @@ class Subscriptions(ReservedJobs):
         subscription.is_suspended = False
         if self.is_closed:
             subscription.client_closed()
-        elif self.is_attached:
-            self._subscribe(subscription, now_s)
         else:
-            self._unsent_subscriptions.append(subscription)
+            self._enqueue_subscription(subscription)
+            self._send(now_s)
+
+    def _enqueue_subscription(self, subscription: Subscription) -> None:
+        """Subscribe in call order. Before an earlier stop, it could exceed the session's limit."""
+
+        def send(now_s: float) -> None:
+            self._subscribe(subscription, now_s)
+            del self._unsent_subscriptions[subscription]
+
+        def failed(error: object) -> None:
+            assert isinstance(error, RaftdError)
+            if self._unsent_subscriptions.pop(subscription, None):
+                subscription.fail(error)
+
+        self._unsent_subscriptions[subscription] = failed
+        self._enqueue(operations.Subscribe(subscription.tubes, 0), failed)
+        self._unsent[-1].send = send
+
+    def _cancel_if_unsent(self, subscription: Subscription) -> None:
+        if done := self._unsent_subscriptions.pop(subscription, None):
+            self._remove_unsent(lambda pending: pending.done is done)
 
     def _subscribe(self, subscription: Subscription, now_s: float) -> None:
         def reply_received(reply: object) -> None:
             # After OutcomeUnknown, the client subscribes again in the next session.
-            if not isinstance(reply, r.Subscribed | OutcomeUnknown):
-                self._subscriptions.pop(subscription.id, None)
+            is_rejected = not isinstance(reply, r.Subscribed | OutcomeUnknown)
+            if is_rejected and sent_id in self._subscriptions:  # unless it was replaced
+                del self._subscriptions[sent_id]
                 too_many = Refused("this client has too many subscriptions")
                 subscription.fail(reply if isinstance(reply, RaftdError) else too_many)
 
@@ -72,7 +93,7 @@ class Subscriptions(ReservedJobs):
             takes_turns=subscription.takes_turns and len(subscription.tubes) > 1,
         )
         # The id is needed now, because jobs can arrive before the reply.
-        subscription.id = self._send_now(subscribe, now_s, reply_received)
+        sent_id = subscription.id = self._send_now(subscribe, now_s, reply_received)
         self._subscriptions[subscription.id] = subscription
         for reservation in delivered:
             reservation.subscription_id = subscription.id
@@ -274,8 +295,7 @@ class Subscriptions(ReservedJobs):
 
     def _stop_subscription(self, subscription: Subscription, now_s: float) -> None:
         self._release_ready(subscription)
-        if subscription in self._unsent_subscriptions:
-            self._unsent_subscriptions.remove(subscription)
+        self._cancel_if_unsent(subscription)
         if self._subscriptions.pop(subscription.id, None) is not None:
             self._stop_reserving(subscription.id)
         self._send(now_s)
