@@ -76,7 +76,8 @@ class Reservation(msgspec.Struct, eq=False):
     #: Whether the program has received the job. Until then, it waits in `Subscription.ready`.
     is_delivered: bool = False
     #: Whether a handler occupies one of the program's slots with the job. Any thread can set this.
-    has_slot: bool = False
+    #: With None, the program does not report it, and the job has a slot from its delivery.
+    has_slot: bool | None = None
     #: Whether the program has deleted the job with a call that has not reached the core yet.
     is_deleted: bool = False
     #: Whether the last attempt to finish the job was rejected or had an unknown outcome.
@@ -123,10 +124,19 @@ class Reservation(msgspec.Struct, eq=False):
         self.lost = True
         self.timed_out |= now_s >= self.limit_s - _TIME_LIMIT_SLACK_S
 
+    @property
+    def may_be_running(self) -> bool:
+        return self.is_delivered if self.has_slot is None else self.has_slot
+
+    def free_assumed_slot(self) -> None:
+        """Record that the program has left a lost job, unless it reports its slots itself."""
+        if self.has_slot is None:
+            self.has_slot = False
+
     def withhold_credit(self) -> None:
         """Keep the credit of a finished or lost job until its handler has ended."""
         subscription = self.subscription
-        if self.has_slot and subscription is not None and self not in subscription.lost_jobs:
+        if self.may_be_running and subscription and self not in subscription.lost_jobs:
             subscription.lost_jobs.append(self)
             subscription.unsent_credit -= 1
 
@@ -154,9 +164,9 @@ class Reservation(msgspec.Struct, eq=False):
 class Subscription:
     """A stream of jobs from `tubes`, with up to `prefetch` reserved jobs at a time.
 
-    `on_arrival` is called whenever a job is added to `ready`, when the subscription ends, and
-    when the client subscribes again because the cluster has ended the session. `concurrency` is the
-    number of jobs that the program is expected to process at the same time.
+    `on_arrival` is called whenever a job is added to `ready`, when a running job is lost, when the
+    subscription ends, and when the client subscribes again because the cluster has ended the
+    session. `concurrency` is the number of jobs that the program is expected to process at a time.
     """
 
     def __init__(
@@ -205,6 +215,12 @@ class Subscription:
         """Whether another job in progress would increase `concurrency`."""
         return self.delivered >= self.concurrency and not self.is_concurrency_fixed
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether no job can arrive, although a lost job is only assumed to be running."""
+        is_full = self.delivered + len(self.lost_jobs) >= self.prefetch
+        return is_full and any(lost.has_slot is None for lost in self.lost_jobs)
+
     def pop(self) -> Reservation | None:
         """Remove and return the first job in `ready`, or return None."""
         self.suspend_s = inf
@@ -222,7 +238,7 @@ class Subscription:
         return True
 
     def return_withheld_credit(self) -> None:
-        still_running = [lost for lost in self.lost_jobs if lost.has_slot]
+        still_running = [lost for lost in self.lost_jobs if lost.may_be_running]
         self.unsent_credit += len(self.lost_jobs) - len(still_running)
         self.lost_jobs = still_running
 
@@ -325,6 +341,7 @@ class ReservedJobs(Requests):
     ) -> None:
         """Delete, release, fail or bury a reserved job. Deletes without a deadline are batched."""
         if reservation.lost:
+            reservation.free_assumed_slot()
             done(lost_reservation(reservation))
             return
         stored = operation.result if isinstance(operation, operations.Delete) else None
@@ -355,7 +372,8 @@ class ReservedJobs(Requests):
         else:
             self.submit(operation, now_s, deadline_s, reply_received)
         if is_first:  # operations are applied in order, so the credit need not wait for the reply
-            reservation.withhold_credit()
+            if reservation.has_slot:
+                reservation.withhold_credit()
             self._job_finished(reservation)
         self._send(now_s)
 
@@ -420,6 +438,8 @@ class ReservedJobs(Requests):
         reservation.withhold_credit()
         self._job_finished(reservation)
         reservation.report_loss(self._link.received_s)
+        if reservation.subscription is not None and reservation.may_be_running:
+            reservation.subscription.on_arrival()  # a waiting consumer can claim the credit
 
     def _stop_notice_received(self, notice: r.StopNotice) -> None:
         """Handle the notice that a reserved job was cancelled, or has exceeded its time limit.

@@ -124,7 +124,27 @@ class Subscriptions(ReservedJobs):
         while (reservation := subscription.pop()) is not None:
             if self.deliver(subscription, reservation, now_s):
                 return reservation
+        if subscription.lost_jobs:
+            self.claim_credit(subscription, now_s)
         return None
+
+    def claim_credit(self, subscription: Subscription, now_s: float) -> None:
+        """Use the credit of lost jobs for a consumer that has found no job.
+
+        The consumer need not be the one that has received a lost job, whose handler may still hang.
+        Such a job therefore gives up its slot only if the consumer could not get a job otherwise.
+        """
+        subscription.return_withheld_credit()
+        if subscription.ready:
+            return  # the credit can be collected
+        for lost in subscription.lost_jobs.copy():
+            if not subscription.is_blocked:
+                break
+            lost.free_assumed_slot()
+            subscription.return_withheld_credit()
+        if subscription.unsent_credit > 0 and subscription.id in self._subscriptions:
+            self._send_credit(subscription)
+            self._send(now_s)
 
     def deliver(self, subscription: Subscription, reservation: Reservation, now_s: float) -> bool:
         """Record that the program receives a job from `ready`. Return False if it must not.

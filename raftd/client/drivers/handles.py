@@ -138,6 +138,7 @@ class JobHandle(JobView, Generic[ClientT]):
         was_rejected = self._reservation.can_retry and isinstance(error, Refused)
         if not self.is_held and not was_rejected:
             if self.lost:
+                self._reservation.free_assumed_slot()
                 raise lost_reservation(self._reservation)
             return None
         if error is None and self._reservation.needs_successors:
@@ -172,7 +173,8 @@ class SubscriptionHandle(Generic[ClientT, SubscriptionT]):
     def on_arrival(self, call: Callable[[], object]) -> None:
         """Invoke `call` now, whenever a job arrives, and when the subscription or the session ends.
 
-        Use it to wake an event loop that calls `get_nowait`. `call` must not block."""
+        Use it to wake an event loop that calls `get_nowait`. It is also invoked when a job is lost,
+        so that the loop asks for a replacement. `call` must not block."""
         wake_consumers = self._subscription.on_arrival
 
         def arrived() -> None:

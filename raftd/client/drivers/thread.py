@@ -328,6 +328,8 @@ class ThreadDriver(Driver):
                 if self._hand_over(subscription, reservation):
                     self._taken_s = self._now_s
                     return job_type(self, reservation)
+            if subscription.lost_jobs:
+                self._invoke(self.core.claim_credit, subscription)
         except BaseException:  # the caller was interrupted
             self._suspend(subscription, reservation)
             raise
@@ -374,7 +376,8 @@ class ThreadDriver(Driver):
         if self._mailbox.steps:
             self._wake()  # the node sends no further job until the posted deletes have reached it
         has_ended = self.core.is_closed or subscription.is_closed or subscription.error
-        if not (subscription.ready or subscription.is_suspended or has_ended):
+        must_ask = subscription.is_suspended or subscription.is_blocked
+        if not (subscription.ready or must_ask or has_ended):
             with suppress(queue.Empty):
                 woken.get(timeout=min(timeout_s, threading.TIMEOUT_MAX))
         self._consumers.discard(woken)

@@ -106,7 +106,7 @@ def test_expired_job_is_released_while_the_program_is_busy():
 def test_lost_job_keeps_its_credit_while_it_has_a_slot():
     peer = Subscriber(job(1), job(2))
     first, second = peer.take(), peer.take()
-    first.has_slot = True
+    first.has_slot, second.has_slot = True, False
     peer.operations()
     for lost in (first, second):
         peer.reply(0, r.StopNotice(*lost.key, "time_limit"))
@@ -132,3 +132,29 @@ def test_finished_job_keeps_its_credit_while_it_has_a_slot(operation):
     reservation.has_slot = False
     peer.later(0.05)
     assert [flow.credit for flow in peer.operations()] == [1]
+
+
+def collect_credit(peer):
+    peer.later(0.05)
+    return sum(sent.credit for sent in peer.operations() if isinstance(sent, o.Flow))
+
+
+def test_lost_job_is_replaced_only_for_a_consumer_that_needs_its_credit():
+    peer = Subscriber(job(1))
+    first = peer.take()
+    peer.reply(0, r.StopNotice(*first.key, "time_limit"))
+    assert (peer.take(), collect_credit(peer)) == (None, 0)  # the other credit is unused
+    peer.reply(peer.subscription.id, r.Pushed(2, job(2)))
+    peer.reply(0, r.StopNotice(*peer.take().key, "time_limit"))
+    assert collect_credit(peer) == 0
+    assert (peer.take(), peer.take(), collect_credit(peer)) == (None, None, 1)
+
+
+def test_job_of_an_ended_session_keeps_its_credit_until_the_program_finishes_it():
+    peer = Subscriber(job(1))
+    reservation = peer.take()
+    peer.core.lost(peer.now_s, "gone")
+    (subscribe,) = peer.attach(session=2, level=8)
+    assert (subscribe.what.credit, collect_credit(peer)) == (1, 0)
+    peer.core.finish(reservation, o.Delete([(1, 1)]), peer.now_s, 100, peer.results.append)
+    assert collect_credit(peer) == 1

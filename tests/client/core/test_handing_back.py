@@ -72,7 +72,7 @@ def test_new_connection_repeats_the_replacement():
 
 def test_new_session_subscribes_with_the_reduced_credit():
     peer = Subscriber(job(1), job(2))
-    peer.take()
+    peer.take().has_slot = False
     assert hand_back(peer)
     peer.core.lost(peer.now_s, "closed")
     requests = peer.attach(session=2, level=8)

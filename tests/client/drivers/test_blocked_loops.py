@@ -1,4 +1,4 @@
-"""Test that a job that blocks the event loop is touched each time that it yields."""
+"""Test jobs that hang, or that block the event loop."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
 from raftd.client import Client
+from raftd.testing.local_cluster import wait_for
 from tests.client.variants import VARIANTS
 from tests.processes.secure import SecureCluster
 
@@ -66,3 +67,25 @@ def test_calls_that_do_not_wait_let_the_event_loop_run(url, name, method):
             assert queue._wait(lambda: work(inner, asyncio.get_running_loop().call_soon))
         else:
             assert queue._wait(lambda: work(inner, partial(inner._reactor.callLater, 0)))
+
+
+@pytest.mark.parametrize("name", VARIANTS)
+def test_loop_that_hangs_receives_no_job_until_it_returns(url, name):
+    with closing(VARIANTS[name](url)) as queue:
+        queue.set_policy(tube := f"hang-{name}", {"max_attempts": 1})
+        queue.put(tube, "hangs", time_limit=0.05)
+        jobs = queue.subscribe(tube) if name != "Client" else queue.jobs(tube)
+        hung = jobs.get(10)
+        wait_for(lambda: hung.timed_out, 10)
+        id = queue.put(tube, "next")
+        assert queue.peek(id).state == "ready"
+        assert jobs.get(10).id == id
+
+
+@pytest.mark.parametrize("name", VARIANTS)
+def test_loop_that_hands_its_jobs_on_receives_a_replacement(url, name):
+    with closing(VARIANTS[name](url)) as queue:
+        queue.set_policy(tube := f"hand-on-{name}", {"max_attempts": 1})
+        ids = queue.put_many(tube, ["hangs", "next"], time_limit=0.1)
+        jobs = queue.subscribe(tube) if name != "Client" else queue.jobs(tube)
+        assert [jobs.get(10).id for _ in ids] == ids
