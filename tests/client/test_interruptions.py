@@ -178,7 +178,7 @@ def run_interrupted(queue, observer, tube, program, handler):
 )
 def test_interrupt_at_each_line(address, observer, tube, program, monkeypatch):
     # Tracing is slow, but the deletes of short jobs must take their own path.
-    monkeypatch.setattr(deletes, "_SEPARATE_DELETES", 0)
+    monkeypatch.setattr(deletes, "SEPARATE_DELETES", 0)
     monkeypatch.setattr(thread, "_SHORT_JOB_S", 60)
     with Client(address) as queue:
         assert run_interrupted(queue, observer, tube, program, interrupt) > 50

@@ -13,7 +13,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 
 #: Number of deletes before batching begins. This equals the maximum prefetch count.
-_SEPARATE_DELETES = MAX_CREDIT
+SEPARATE_DELETES = MAX_CREDIT
 #: Deletes are batched only while at least this many operations are in flight.
 _MIN_IN_FLIGHT_FOR_BATCHING = 4
 
@@ -42,13 +42,13 @@ class DeleteBatch:
     @property
     def has_started(self) -> bool:
         """Whether the first deletes, which are sent separately, are over."""
-        return self._total > _SEPARATE_DELETES
+        return self._total > SEPARATE_DELETES
 
     def is_due(self, in_flight: int) -> bool:
         """Return whether to send the batch, given the number of operations in flight."""
         return (
             in_flight < _MIN_IN_FLIGHT_FOR_BATCHING
-            or self._total <= _SEPARATE_DELETES
+            or self._total <= SEPARATE_DELETES
             or len(self.callbacks) >= MAX_JOBS_PER_OPERATION
         )
 

@@ -12,7 +12,7 @@ from random import Random
 import msgspec
 
 from raftd.client.core.connection import Link, log
-from raftd.client.core.deletes import DeleteBatch, can_batch
+from raftd.client.core.deletes import SEPARATE_DELETES, DeleteBatch, can_batch
 from raftd.client.core.pending_requests import Done, Requests, find_expired_reservations, ignore
 from raftd.client.errors import (
     LostReservation,
@@ -279,6 +279,10 @@ class ReservedJobs(Requests):
         self._undecided: set[operations.JobAndToken] = set()
         self._is_progress_rejection_logged = False
         self._deletes = DeleteBatch()
+        self._outcome_count = 0
+        #: Whether the output must reach the socket before the next handler, which can block or
+        #: crash. A driver that buffers its writes clears this.
+        self.has_urgent_output = False
 
     def _enqueue(
         self, operation: operations.Operation, done: Done = ignore, deadline_s: float = inf
@@ -329,6 +333,7 @@ class ReservedJobs(Requests):
         if reservation.limit_s == inf and self.is_held(reservation):
             reservation.start_time_limit(now_s)
             self._enqueue(operations.StartJobs([reservation.key]))
+            self.has_urgent_output = True
             self._send(now_s)
 
     def finish(
@@ -353,6 +358,9 @@ class ReservedJobs(Requests):
             done(Refused(f"job {reservation.job.id} is already finished"))
             return
         reservation.can_retry = False
+        self._outcome_count += 1
+        if self._outcome_count <= SEPARATE_DELETES or type(operation) is not operations.Delete:
+            self.has_urgent_output = True  # later deletes may share a write; see `deletes.py`
         if stored or type(operation) is operations.DeleteAndPut:
             self._undecided.add(reservation.key)
 

@@ -163,6 +163,7 @@ class Subscriptions(ReservedJobs):
         subscription.delivered += 1
         if is_new_peak:
             subscription.concurrency = subscription.delivered
+            self.has_urgent_output = True
             self._send_credit(subscription)
             self._send(now_s)
         if reservation.job.time_limit_ms and subscription.auto_start:

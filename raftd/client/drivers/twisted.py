@@ -21,7 +21,7 @@ from zope.interface import implementer
 from raftd.client.calls.base import Call, T
 from raftd.client.core.node_choice import PendingName
 from raftd.client.core.reservations import Subscription
-from raftd.client.drivers.base import JobType
+from raftd.client.drivers.base import Arguments, JobType
 from raftd.client.drivers.loop import Cancellable, LoopDriver
 from raftd.client.drivers.resolver import order_ips, start_lookup
 from raftd.client.errors import Refused
@@ -149,6 +149,17 @@ class TwistedDriver(LoopDriver, Service):
 
     # -- calls --------------------------------------------------------------------------------
 
+    def _invoke(self, method: Callable[[*Arguments, float], T], *arguments: *Arguments) -> T:
+        result = super()._invoke(method, *arguments)
+        if self.core.has_urgent_output:
+            self._send_now()
+        return result
+
+    def _send_now(self) -> None:
+        self.core.has_urgent_output = False
+        if isinstance(self._stream, _Connection):
+            self._stream.send_now()
+
     def _call(self, call: Call[T]) -> Deferred[T]:
         """Send a request and return its result."""
 
@@ -165,6 +176,8 @@ class TwistedDriver(LoopDriver, Service):
                 deferred.callback(reply)
 
         self._start_call(call, done)
+        if self.core.has_urgent_output:
+            self._send_now()
         if call.is_background and self._must_yield:
             deferred.addCallback(lambda reply: self._sleep(0).addCallback(lambda _: reply))
         return deferred.addCallback(call.parse)
@@ -217,8 +230,7 @@ class TwistedDriver(LoopDriver, Service):
 
     def _tick(self) -> None:
         super()._tick()
-        if isinstance(self._stream, _Connection):
-            self._stream.send_now()
+        self._send_now()
 
     def _start_lookup(self, lookup: PendingName) -> None:
         """Use the resolver that the program has installed, if any.
@@ -336,7 +348,6 @@ class _Connection(Protocol):
     def connectionMade(self) -> None:
         self.transport.setTcpNoDelay(True)
         self.write, self.abort = self.transport.write, self.transport.abortConnection
-        self.fileno = self.transport.fileno
         if self._driver._tls is None:
             self.handshakeCompleted()
 

@@ -338,7 +338,7 @@ def delete_without_waiting(peer, count):
 @pytest.fixture
 def batching(monkeypatch):
     """A peer whose client batches deletes from the start."""
-    monkeypatch.setattr(deletes, "_SEPARATE_DELETES", 0)
+    monkeypatch.setattr(deletes, "SEPARATE_DELETES", 0)
     return Peer()
 
 

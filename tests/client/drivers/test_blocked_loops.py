@@ -89,3 +89,21 @@ def test_loop_that_hands_its_jobs_on_receives_a_replacement(url, name):
         ids = queue.put_many(tube, ["hangs", "next"], time_limit=0.1)
         jobs = queue.subscribe(tube) if name != "Client" else queue.jobs(tube)
         assert [jobs.get(10).id for _ in ids] == ids
+
+
+@pytest.mark.parametrize("step", ["take", "start", "outcome"])
+@pytest.mark.parametrize("name", ["AsyncClient", "TwistedClient"])
+def test_requests_are_sent_before_a_handler_blocks(url, name, step):
+    async def work(queue):
+        jobs = queue.jobs(tube, auto_start=step == "take")
+        job = await jobs.get()
+        if step == "start":
+            job.start()
+        elif step == "outcome":
+            await job.bury(wait=False)
+        wait_for(lambda: observer.peek(job.id).state == "buried", 3)
+
+    with Client(url) as observer, closing(VARIANTS[name](url)) as queue:
+        observer.set_policy(tube := f"{step}-{name}", {"max_attempts": 1})
+        observer.put(tube, "a", time_limit=0.05)
+        queue._wait(lambda: work(queue.inner))

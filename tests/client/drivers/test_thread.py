@@ -34,7 +34,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def test_delete_of_a_short_job_waits_for_no_tick(cluster, monkeypatch):
-    monkeypatch.setattr(deletes, "_SEPARATE_DELETES", -1)
+    monkeypatch.setattr(deletes, "SEPARATE_DELETES", -1)
     monkeypatch.setattr(thread, "_SHORT_JOB_S", 60)
     with Client(url(cluster)) as observer, Client(url(cluster)) as queue:
         observer.put_many("short", ["a", "b"])
