@@ -57,15 +57,16 @@ def _disconnect_forked() -> None:
     """Close the inherited connections in a forked child process.
 
     Otherwise, the connections would stay open after the parent has exited. The descriptors are
-    redirected to /dev/null rather than freed, because the objects that own them will close them.
+    redirected rather than freed, because the objects that own them will close them. They then refer
+    to an unconnected socket, so that a child that continues the event loop connects again.
     This happens only once: a daemon closes all descriptors, and reuses their numbers.
     """
     connected = [number for driver in _drivers if (number := driver._fileno()) >= 0]
     _drivers.clear()
     if connected:
-        with open(os.devnull, "r+b", buffering=0) as null:
+        with socket.socket(socket.AF_UNIX) as unconnected:
             for number in connected:
-                os.dup2(null.fileno(), number, inheritable=False)
+                os.dup2(unconnected.fileno(), number, inheritable=False)
 
 
 if hasattr(os, "register_at_fork"):  # Windows cannot fork
@@ -165,7 +166,7 @@ class Driver(ABC):
 
     @abstractmethod
     def _fileno(self) -> int:
-        """Return the file descriptor of the connection, or -1 if there is no connection."""
+        """Return the file descriptor of the connection or of the attempt to connect, or -1."""
 
     @abstractmethod
     def _start(self) -> None:

@@ -31,7 +31,6 @@ class Stream(Protocol):
 
     def write(self, data: bytes) -> None: ...
     def abort(self) -> None: ...
-    def fileno(self) -> int: ...
 
 
 class LoopDriver(Driver):
@@ -132,9 +131,6 @@ class LoopDriver(Driver):
                 self._timer.cancel()
             delay_s = max(0.0, tick_s - self._now_s)
             self._timer, self._timer_s = self._schedule_tick(delay_s), tick_s
-
-    def _fileno(self) -> int:
-        return self._stream.fileno() if self._stream is not None else -1
 
     def _connection_made(self, attempt: Cancellable, stream: Stream) -> None:
         if attempt is not self._connecting:

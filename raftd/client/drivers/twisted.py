@@ -91,6 +91,8 @@ class TwistedSubscription(Subscription):
 class TwistedDriver(LoopDriver, Service):
     """An I/O driver that connects when the service starts."""
 
+    _connector: object = None  # of the last connection attempt
+
     def __init__(
         self,
         url: str | None = None,
@@ -251,8 +253,13 @@ class TwistedDriver(LoopDriver, Service):
         except ValueError as error:
             self._drop(str(error))
             return None
-        attempt.cancel = self._reactor.connectTCP(ip, port, factory, timeout=None).disconnect
+        connector = self._connector = self._reactor.connectTCP(ip, port, factory, timeout=None)
+        attempt.cancel = connector.disconnect
         return attempt
+
+    def _fileno(self) -> int:
+        transport = getattr(self._connector, "transport", None)
+        return -1 if transport is None else int(transport.fileno())
 
 
 def build_tls_wrapper(

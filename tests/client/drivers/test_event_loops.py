@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -63,6 +64,17 @@ queue.reserve(sys.argv[2]).addCallback(reserved)
 reactor.run()
 """,
 }
+#: On a signal, fork a child that keeps running, print the number of the child, and exit.
+_FORK_ON_SIGNAL = """
+import os, signal, time
+def fork(*arguments):
+    if child := os.fork():
+        print(child, flush=True)
+    else:
+        time.sleep(60)
+    os._exit(0)
+signal.signal(signal.SIGUSR1, fork)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -91,6 +103,26 @@ def test_forked_child_does_not_keep_the_session_of_its_parent_open(cluster, name
         finally:
             os.kill(child, signal.SIGKILL)
             parent.stdout.close()
+
+
+@pytest.mark.parametrize("name", _FORKING)
+def test_forked_child_does_not_keep_a_socket_that_is_still_connecting(name):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(10)
+        address = f"raftds://127.0.0.1:{server.getsockname()[1]}"
+        program = _FORK_ON_SIGNAL + _FORKING[name]
+        command = [sys.executable, "-c", program, address, "t"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as parent:
+            with server.accept()[0] as connection:
+                connection.settimeout(3)
+                assert connection.recv(1)  # the TLS handshake has begun
+                parent.send_signal(signal.SIGUSR1)
+                child = int(parent.stdout.readline())
+                try:
+                    while connection.recv(4096):  # until no process has the socket
+                        pass
+                finally:
+                    os.kill(child, signal.SIGKILL)
 
 
 def test_arrivals_wake_an_event_loop(cluster):
