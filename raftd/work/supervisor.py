@@ -32,6 +32,9 @@ from raftd.work.stuck_calls import STUCK_STATUS
 _RESTART_DELAY_S = 1.0
 #: Seconds that a retiring process has to finish its jobs before its replacement starts anyway.
 _OVERLAP_DELAY_S = 1.0
+#: Seconds before an early start whose import has failed is repeated. The delay is long because
+#: some imports cannot succeed until the predecessor has exited.
+_EARLY_RETRY_DELAY_S = 10.0
 #: Seconds after which an unfinished import is logged. It is logged again whenever its time doubles.
 _SLOW_IMPORT_S = 10.0
 #: Maximum time in seconds that the supervisor blocks. If a signal arrives just before a blocking
@@ -235,8 +238,9 @@ class Processes:
             f"exited with status {code}" if code >= 0 else f"was terminated by {signal_name(-code)}"
         )
         event = f"worker process {pid} {'was killed' if was_killed else event}"
+        is_alone = self._is_single and not child.lineage
         # After the first job, any status can come from a function rather than from the worker.
-        is_crash = code < 0 or heartbeat.has_run_jobs or not self._is_single
+        is_crash = code < 0 or heartbeat.has_run_jobs or not is_alone
         is_stuck = was_killed or code == STUCK_STATUS
         if self._options.is_burst and heartbeat.is_retiring and not is_stuck:
             self._status = max(self._status, status)  # its replacement must not hide a crash
@@ -244,9 +248,10 @@ class Processes:
             self._status = max(self._status, status)
         elif child.is_early and not heartbeat.has_loaded:
             # The predecessor can hold a port or a lock that the import needs.
-            self._log(f"{event} during an early start; replacing it after its predecessor")
+            self._log(f"{event} during an early start; retrying")
             if child.lineage:
-                child.lineage[-1].is_replaced, child.lineage[-1].retiring_s = False, -inf
+                child.lineage[-1].is_replaced = False
+                child.lineage[-1].retiring_s = _OVERLAP_DELAY_S - _EARLY_RETRY_DELAY_S
             else:
                 self._starts.append((0.0, child.lineage))
         elif code == USAGE_STATUS and not heartbeat.has_run_jobs:

@@ -183,6 +183,31 @@ def test_replacement_waits_for_the_port_of_its_predecessor(queue, workers):
     assert "Address already in use" not in log
 
 
+FAILING_REPLACEMENT = """
+from raftd.work.worker import JobWorker
+from tasks import note, notes, work
+
+if notes() and notes().count("failed start") < 2:
+    note("failed start")
+    {failure}
+"""
+
+
+@pytest.mark.load
+@pytest.mark.parametrize("failure", ["raise ConnectionError", "JobWorker.run = lambda _: 1"])
+def test_failed_replacement_is_retried_while_its_predecessor_runs(failure, queue, workers):
+    (workers.directory / "failing.py").write_text(FAILING_REPLACEMENT.format(failure=failure))
+    ids = queue.put_many(workers.tube, ["wait long", "a", "b"])
+    setup = "from raftd.work import supervisor; supervisor._EARLY_RETRY_DELAY_S = 0"
+    process = workers.start_after(setup, "failing:work", "--max-jobs", "2", "--threads", "2")
+    workers.wait_for("done b")
+    assert queue.peek(ids[0]).state == "reserved"
+    workers.note("go long")
+    status, log = workers.stop(process)
+    assert (status, log.count("exited with status 1")) == (0, 2), log
+    assert are_deleted(queue, *ids)
+
+
 @pytest.mark.load
 def test_burst_waits_for_the_jobs_of_a_retiring_process(function, queue, workers):
     queue.put_many(workers.tube, ["wait long", "a", "b"])
