@@ -22,7 +22,7 @@ from raftd.client.admin_connection import connect_to_any
 from raftd.client.core.node_choice import find_client_addresses
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
-from raftd.errors import CommandRefused, NodeNotListening
+from raftd.errors import CommandRefused, NodeNotListening, NodeNotResponding
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.membership import format_nodes
 from raftd.raft.quorum import has_majority
@@ -34,6 +34,9 @@ _DELAY_S = (0.2, 0.8)
 _STATUS_TIMEOUT_S = 2.0
 #: The size of the smallest cluster that can spare a node.
 _MIN_NODES = 3
+#: Seconds for which the node itself may not respond. After the loss of a machine, lookups of its
+#: name can fail until Kubernetes has noticed that a name server is gone.
+_PATIENCE_S = 120.0
 
 
 class Safety(NamedTuple):
@@ -113,7 +116,7 @@ def wait_until_safe(
     checks, deadline_s, logged = SafeStop(allows_shutdown), time.monotonic() + wait_s, ""
     for attempt in count():
         try:
-            own, members = _announce(cluster, address, checks.intent)
+            own, members = _announce_patiently(cluster, address, checks.intent, deadline_s)
         except NodeNotListening:
             if address not in cluster.addresses:  # it could be mistyped
                 raise
@@ -133,6 +136,20 @@ def wait_until_safe(
             click.echo(f"waiting: {reason}", err=True)
         time.sleep(random.uniform(*_DELAY_S))  # nodes do not report changes to clients
     return f"safe to stop: {reason}"
+
+
+def _announce_patiently(
+    cluster: ClusterClient, address: HostPort, intent: StopIntent, deadline_s: float
+) -> tuple[int, Members]:
+    """Repeat `_announce` after temporary failures, because Kubernetes stops a pod on any error."""
+    deadline_s = min(deadline_s, time.monotonic() + _PATIENCE_S)
+    while True:
+        try:
+            return _announce(cluster, address, intent)
+        except NodeNotResponding as error:
+            if isinstance(error, NodeNotListening) or time.monotonic() >= deadline_s:
+                raise
+        time.sleep(random.uniform(*_DELAY_S))  # a lookup can fail without a delay
 
 
 def _announce(cluster: ClusterClient, address: HostPort, intent: StopIntent) -> tuple[int, Members]:

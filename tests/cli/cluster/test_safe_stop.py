@@ -6,11 +6,14 @@ import re
 from itertools import product
 from random import Random
 from subprocess import PIPE, Popen
+from unittest.mock import Mock
 
 import pytest
 
+from raftd.cli.cluster import safe_stop
 from raftd.cli.cluster.safe_stop import SafeStop
 from raftd.cli.cluster.status import DetailedStatus
+from raftd.errors import NodeNotResponding
 from raftd.pki.authority import create_revocation_list, new_client, write
 from raftd.raft.messages import Configuration
 from raftd.server.context import ServerContext
@@ -115,6 +118,18 @@ def test_intent_expires(monkeypatch):
     monkeypatch.setattr("raftd.server.context.STOP_INTENT_S", 0)
     context.stop_intent = "stopping"
     assert context.stop_intent == ""
+
+
+def test_command_outlasts_a_failed_lookup_of_its_own_node(monkeypatch):
+    cluster = Mock(config=None)
+    failure, reply = NodeNotResponding("temporary failure"), (4, members())
+    monkeypatch.setattr(safe_stop, "_DELAY_S", (0, 0))
+    monkeypatch.setattr(safe_stop, "_request_voters", lambda cluster, members: {})
+    monkeypatch.setattr(safe_stop, "_announce", Mock(side_effect=[failure, reply, reply, failure]))
+    assert safe_stop.wait_until_safe(cluster, ("own", 1), 60, True).startswith("safe to stop")
+    monkeypatch.setattr(safe_stop, "_PATIENCE_S", 0)
+    with pytest.raises(NodeNotResponding):
+        safe_stop.wait_until_safe(cluster, ("own", 1), 60, True)
 
 
 @pytest.mark.slow
