@@ -79,7 +79,7 @@ def test_pods_start_together_and_stop_only_when_that_is_safe():
         read_manifest(f"{name}.yaml")["spec"] for name in ("statefulset", "disruption-budget")
     )
     assert spec["podManagementPolicy"] == "Parallel"
-    assert spec["updateStrategy"] == {"type": "RollingUpdate"}
+    assert spec["updateStrategy"] == {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}
     hook = spec["template"]["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
     options = main.commands[hook[1]].commands[hook[2]].make_context(hook[2], hook[3:]).params
     assert options["wait"] < spec["template"]["spec"]["terminationGracePeriodSeconds"]

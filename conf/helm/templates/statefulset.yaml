@@ -15,7 +15,8 @@ spec:
   # No pod becomes ready without a majority, so all pods must start at once.
   podManagementPolicy: Parallel
   # An update deletes a pod even if another is not ready. The preStop hook then keeps it running.
-  updateStrategy: {type: RollingUpdate}
+  # Without a partition, a pod that is deleted out of turn would not get the new values.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   selector:
     matchLabels:
       {{- include "raftd.selector" . | nindent 6 }}
