@@ -89,12 +89,10 @@ class Core(Subscriptions):
 
     @property
     def _has_timers(self) -> bool:
-        return (
-            bool(self.reservations)
-            or super()._has_timers
-            or any(
-                item.unsent_credit > 0 or item.lost_jobs for item in self._subscriptions.values()
-            )
+        if self.reservations or super()._has_timers:
+            return True
+        return bool(self._subscriptions) and any(
+            item.unsent_credit > 0 or item.lost_jobs for item in self._subscriptions.values()
         )
 
     @property

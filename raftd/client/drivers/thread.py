@@ -388,16 +388,21 @@ class ThreadDriver(Driver):
         return self._socket.fileno() if self._socket is not None else -1
 
     def _wake(self) -> None:
-        with suppress(OSError):
+        try:
             self._wake_out.send(b"x")
+        except OSError:  # the thread has ended, or has unread wake-ups
+            return
 
     def _flush(self) -> None:
         """Send the core's pending output. The caller must hold the lock.
 
         If possible, send in the calling thread, which is faster than waking the I/O thread.
         """
-        with suppress(OSError):  # the I/O thread tries again and handles the error
+        try:
             self._write()
+        except OSError:
+            self._wake()  # the I/O thread tries again and handles the error
+            return
         if self._unsent or self.core.next_tick() < self._wake_at_s:
             self._wake()
 
@@ -405,8 +410,10 @@ class ThreadDriver(Driver):
         """Send as much output as the socket accepts. Raises OSError."""
         self._unsent += self.core.output()
         if self._unsent and self._socket is not None:
-            with suppress(BlockingIOError):
+            try:
                 self._unsent = self._unsent[self._socket.send(self._unsent) :]
+            except BlockingIOError:  # `suppress` would cost three calls for each request
+                return
 
     def _run(self) -> None:
         try:
