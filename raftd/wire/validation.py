@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from functools import cache, partial
+from itertools import compress
+from operator import is_not
 from typing import Any, Literal, get_origin, get_type_hints
 
 import msgspec
@@ -91,9 +93,11 @@ _Check = Callable[[str, Any], str]
 
 def find_problem(value: operations.Operation | _Part) -> str:
     """Return the validation error for an operation or nested struct, or "" if it is valid."""
-    for name, default, check in _find_checks(type(value)):
-        field = getattr(value, name)
-        if field is not default and field is not None and (problem := check(name, field)):
+    defaults, checks = _find_checks(type(value))
+    fields = msgspec.structs.astuple(value)
+    # Most fields have their defaults, and `compress` skips them faster than a loop would.
+    for index, name, check in compress(checks, map(is_not, fields, defaults)):
+        if check and fields[index] is not None and (problem := check(name, fields[index])):
             return problem
     if type(value) is operations.Unique and value.max_delay_ms and not value.replaces:
         return "max_delay: requires replace"
@@ -149,18 +153,24 @@ def _check_reports(name: str, reports: dict[int, operations.AttemptReport]) -> s
 
 
 @cache
-def _find_checks(kind: type[msgspec.Struct]) -> list[tuple[str, object, _Check]]:
-    """Return the name, default and check of each field. Raises KeyError if a check is missing."""
-    defaults = {field.name: field.default for field in msgspec.structs.fields(kind)}
-    return [
-        (name, defaults[name], _SPECIAL_CHECKS.get((kind, name)) or _CHECKS[name])
-        for name, hint in get_type_hints(kind).items()
-        # Skip booleans and literals (validated by the decoder), and bodies and results (their size
-        # limit is configurable).
-        if hint not in (bool, bool | None)
-        and get_origin(hint) is not Literal
-        and name not in ("body", "result")
-    ]
+def _find_checks(
+    kind: type[msgspec.Struct],
+) -> tuple[list[object], list[tuple[int, str, _Check | None]]]:
+    """Return the fields' defaults, and the index, name and check of each field.
+
+    Raises KeyError if a check is missing.
+    """
+    fields, hints = msgspec.structs.fields(kind), get_type_hints(kind)
+
+    def find_check(name: str) -> _Check | None:
+        # The decoder validates booleans and literals. Bodies and results have configurable limits.
+        is_decoded = hints[name] in (bool, bool | None) or get_origin(hints[name]) is Literal
+        if is_decoded or name in ("body", "result"):
+            return None
+        return _SPECIAL_CHECKS.get((kind, name)) or _CHECKS[name]
+
+    checks = [(index, field.name, find_check(field.name)) for index, field in enumerate(fields)]
+    return [field.default for field in fields], checks
 
 
 def _check_range(name: str, number: int, maximum: int, minimum: int = 0) -> str:

@@ -14,7 +14,7 @@ JOB = o.NewJob(0, 0, 1_000, b"")
 
 @pytest.mark.parametrize("kind", get_args(o.Operation | validation._Part))
 def test_every_field_has_a_check(kind):
-    assert validation._find_checks(kind) or kind is o.End
+    assert any(check for _, _, check in validation._find_checks(kind)[1]) or kind is o.End
 
 
 @pytest.mark.parametrize(

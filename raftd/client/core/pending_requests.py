@@ -184,18 +184,15 @@ class _PendingRead(msgspec.Struct):
 
 def _convert_rejection(reply: object) -> object:
     """Convert a generic rejection to an exception. Return other replies unchanged."""
-    match reply:
-        case w.Failed(text=text) if w.is_authorization_failure(reply):
-            return NotAuthorized(text)
-        case w.Failed(text=text):
-            return Refused(text)
-        case r.NotAuthorized():
-            return NotAuthorized(
-                "not authorized: the user lacks the required permission or no longer exists; "
-                "see `raftd user whoami`"
-            )
-        case r.OverQuota():
-            return OverQuota("user quota exceeded; nothing was changed")
+    if type(reply) is w.Failed:
+        return (NotAuthorized if w.is_authorization_failure(reply) else Refused)(reply.text)
+    if type(reply) is r.NotAuthorized:
+        return NotAuthorized(
+            "not authorized: the user lacks the required permission or no longer exists; "
+            "see `raftd user whoami`"
+        )
+    if type(reply) is r.OverQuota:
+        return OverQuota("user quota exceeded; nothing was changed")
     return reply
 
 
@@ -495,7 +492,7 @@ class Requests(ABC):
 
     def next_tick(self) -> float:
         """Return the time of the next `tick`."""
-        if self._has_timers or not self._link.is_attached:
+        if self._in_flight or self._has_timers or not self._link.is_attached:
             return self._last_tick_s + _TICK_S
         return self._link.next_tick()
 

@@ -102,9 +102,10 @@ class LoopDriver(Driver):
         data = self.core.output()
         if data and self._stream is not None:
             self._stream.write(data)
-        tick_s = max(self.core.next_tick(), self._now_s + _MIN_TICK_S)
-        if tick_s < self._timer_s:
-            self._tick_at(tick_s)
+        if (tick_s := self.core.next_tick()) < self._timer_s:
+            tick_s = max(tick_s, self._now_s + _MIN_TICK_S)
+            if tick_s < self._timer_s:
+                self._tick_at(tick_s)
         if not self._is_watched and self._timer is not None and self._needs_watcher:
             with suppress(RuntimeError):  # too many threads; the next call tries again
                 threading.Thread(target=self._watch_timer, name="raftd timer", daemon=True).start()

@@ -80,14 +80,13 @@ def _find_result_rejection(delete: operations.Delete, node: NodeState) -> w.Fail
 
 
 def add_fingerprint(
-    request: w.OperationRequest, machine: StateMachine, login: Login | None
-) -> operations.Operation:
-    """Return the request's operation, with a fingerprint if it has an idempotency key.
+    request: w.OperationRequest, put: operations.Put, machine: StateMachine, login: Login | None
+) -> operations.Put:
+    """Return a put that has an idempotency key with a fingerprint.
 
     Older nodes store the key without one, and the retry of such a put must match that.
     """
-    put = request.what
-    if type(put) is not operations.Put or not put.key or put.fingerprint:
+    if put.fingerprint:
         return put
     now_ms = machine.now_ms
     used = machine.keys.find(machine.access.scope_key(login, put.key, now_ms), now_ms)
@@ -97,15 +96,15 @@ def add_fingerprint(
 
 
 def match_earlier_sibling(
-    request: w.OperationRequest, put: operations.Operation, machine: StateMachine, token: bytes
-) -> operations.Operation:
+    request: w.OperationRequest, put: operations.Put, machine: StateMachine, token: bytes
+) -> operations.Put:
     """Return `put` with the stored fingerprint of its key, if it only lacks its earlier parent.
 
     A child loses its parent when it dies. After a replay, its worker thus repeats the put of a
     sibling without the parent. `token` identifies the worker's session.
     """
     former_ids = machine.workflows.former_parent_ids
-    if not former_ids.count or type(put) is not operations.Put or not put.key or put.parent:
+    if not former_ids.count or put.parent:
         return put
     session, now_ms = machine.clients.by_token.get(token), machine.now_ms
     key = machine.access.scope_key(session.login if session else None, put.key, now_ms)
