@@ -8,6 +8,7 @@ from __future__ import annotations
 import signal
 from functools import partial
 from traceback import walk_tb
+from typing import SupportsFloat
 
 from raftd.client.retry import Duration, to_seconds
 from raftd.common.exit_signals import STOP_SIGNALS
@@ -15,9 +16,10 @@ from raftd.errors import reduce_error
 
 
 def _check_delay(delay: Duration) -> float:
-    if isinstance(delay, str | BaseException):
+    """Raise TypeError in the handler. A later error would affect the worker's other jobs too."""
+    if not isinstance(seconds := to_seconds(delay), SupportsFloat):
         raise TypeError(f"the first argument must be a delay in seconds, not {delay!r:.60}")
-    return to_seconds(delay)
+    return seconds if isinstance(seconds, int) else float(seconds)
 
 
 class Snooze(Exception):

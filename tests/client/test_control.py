@@ -327,6 +327,8 @@ def test_jobs_from_a_search_can_be_cancelled_and_have_no_result(queue, tube):
 def test_retry_rejects_an_error_in_place_of_its_delay():
     with pytest.raises(TypeError, match="must be a delay in seconds, not 'gateway down'"):
         Retry("gateway down")
+    with pytest.raises(TypeError, match="must be a delay in seconds, not None"):
+        Retry(None, "gateway down")
 
 
 def test_client_settings_can_be_timedeltas(cluster):
