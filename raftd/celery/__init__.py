@@ -8,6 +8,7 @@ handlers. The transport in `raftd.kombu` also imports it, and works without the 
 
 Only a worker's main process finishes jobs. The pool runs the tasks, and returns their outcomes.
 `raftd/kombu/channel.py` then deletes an acknowledged job, and buries or requeues a rejected one.
+`raftd/kombu/messages.py` turns the priority, `eta` and headers of a task into those of its job.
 
 Read the files in this order:
 

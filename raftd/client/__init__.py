@@ -19,7 +19,7 @@ Read the files in this order:
    `deferred.py` are generated from the first of these.
 2. `calls/`, `core/` and `drivers/`: the three layers below the API.
 3. `url.py`, `url_parameters.py`, `credentials.py`, `tls.py` and `retry.py`: connection settings.
-4. `internal.py`: everything beyond the API that the other packages of raftd may use.
+4. `internal.py`: the only way for other packages to reach private attributes of clients and jobs.
 5. `admin_connection.py` and `brokers/`: support for the `raftd` command and for task frameworks.
 """
 

@@ -1,8 +1,8 @@
 """Code that the brokers for Celery, Dramatiq and Taskiq share.
 
 Each broker maps a queue to a tube and a message to a job, and deletes the job when the task is
-acknowledged. This package uses the clients only through their public methods and
-`raftd/client/internal.py`.
+acknowledged. This package builds requests with `calls/`, and sends them through public methods or
+`raftd/client/internal.py`. `raftd work` also uses `follow_ups.py` and `policy_reader.py`.
 
 - `support.py`: limits, priorities and the clients that connections share.
 - `follow_ups.py`: publishing, and keeping a task's job if one of its messages was not stored.

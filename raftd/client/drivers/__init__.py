@@ -8,5 +8,5 @@ client's lock, its I/O thread, and its state after a fork or at the exit of the 
 - `thread.py`, `mailbox.py`, `polling.py`: the blocking client, `Client.shared`, and the exit.
 - `loop.py`, then `asyncio.py` or `twisted.py`: the clients in an event loop.
 - `handles.py`: the base classes of jobs and subscriptions, and the outcome of `with job:`.
-- `resolver.py`: the lookup of host names.
+- `resolver.py` and `search.py`: the lookups of host names, and of a node that knows a leader.
 """
