@@ -22,8 +22,7 @@ Invariants:
 - An unexpected exception in the function or its tasks fails that job once, and affects no other
   job. This includes SystemExit, and a cancellation that the worker has not requested.
 - A return value that cannot be stored does not fail the job.
-- Once its function has begun, a job is released without a failed attempt only if the function asks
-  for it, the job is cancelled or postponed, or the worker stops.
+- Only a stopping worker releases the job of a running function without counting a failed attempt.
 
 Read `outcome.py` for one attempt, `lifecycle.py` for its states, and then the modules above.
 `reserving/` supplies the jobs until a process has reached its limits, and `stuck_calls.py` tracks

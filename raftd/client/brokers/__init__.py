@@ -1,8 +1,9 @@
 """Code that the brokers for Celery, Dramatiq and Taskiq share.
 
 Each broker maps a queue to a tube and a message to a job, and deletes the job when the task is
-acknowledged. This package builds requests with `calls/`, and sends them through public methods or
-`raftd/client/internal.py`. `raftd work` also uses `follow_ups.py` and `policy_reader.py`.
+acknowledged. This package builds requests with `raftd/client/calls/`, and sends them through public
+methods or `raftd/client/internal.py`. `raftd work` also uses `follow_ups.py` and
+`policy_reader.py`.
 
 - `support.py`: limits, priorities and the clients that connections share.
 - `follow_ups.py`: publishing, and keeping a task's job if one of its messages was not stored.
