@@ -22,6 +22,7 @@ CONFIG = "{cluster: a, data: data, nodes: {1: {host: 127.0.0.1, client: 1, peer:
 @pytest.fixture
 def set_up(tmp_path, monkeypatch):
     """Return a function that runs the script on some Secrets, and returns them."""
+    monkeypatch.setattr("sys.dont_write_bytecode", True)  # other tests compare the chart's files
     spec = spec_from_file_location("setup", CHART / "files/setup.py")
     spec.loader.exec_module(script := module_from_spec(spec))
     release = script.Release("raftd", {}, "host", 1, 30, False, False)
