@@ -117,6 +117,8 @@ def _value(kind: inspect.Type, numbers: Iterator[int]) -> Any:
             return f"text {next(numbers)}"
         case inspect.BytesType():
             return b"%d" % next(numbers)
+        case inspect.RawType():
+            return msgspec.Raw(msgspec.msgpack.encode(next(numbers)))
     raise TypeError(f"no example of {kind}")
 
 

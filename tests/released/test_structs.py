@@ -17,6 +17,7 @@ from tests.released.structs import (
     field_names,
     find_problem,
     find_structs,
+    make_example,
     read_examples,
 )
 from tests.released.versions import RELEASED
@@ -51,6 +52,11 @@ def is_recorded(name, level):
 def test_all_fields_are_recorded_unless_marked_as_unreleased():
     missing = [name for name in STRUCTS if not is_recorded(name, max(RELEASED))]
     assert not missing, f"run `python -m tests.released.structs` for {', '.join(missing)}"
+
+
+def test_every_struct_can_be_recorded():
+    problems = {name: find_problem(kind, make_example(kind)) for name, kind in STRUCTS.items()}
+    assert not any(problems.values()), problems
 
 
 class Before(msgspec.Struct, array_like=True, tag=1):

@@ -24,8 +24,6 @@ _HEADER_BYTES = {**dict.fromkeys(range(0xA0, 0xC0), 1), 0xD9: 2, 0xDA: 3, 0xDB: 
 class _Envelope(msgspec.Struct, array_like=True):
     """An `OperationRequest` whose operation is not decoded."""
 
-    since = 11
-
     tag: int
     id: int
     answered: int
