@@ -7,8 +7,10 @@
 3. A reservation does not end early, and a step fails only on purpose or because of a condition.
 4. A step starts after the steps on which it depends. A cancelled or rejected step does not run.
 5. A program exits only after a signal, or after it has reported that it may no longer work.
-6. Nothing is retried in a tight loop, and no log has a traceback. There is one exception: a worker
-   that may not work has no allowance at the limits, and the frameworks log its rejected puts.
+6. Nothing is retried in a tight loop, and no log has a traceback.
+
+There is one exception: a worker that may not work has no allowance at the limits. The frameworks
+log its rejected puts, and report the failure to the waiter before the step runs again.
 """
 
 from __future__ import annotations
@@ -41,7 +43,8 @@ PUBLISHERS = {"2": "1"}
 _FRAMES = r"Traceback \(most recent call last\):\n(?:  .*\n)+"
 #: The traceback of a task's rejected put, with those of the errors that wrap it.
 _REJECTED_PUT = re.compile(
-    rf"{_FRAMES}\S+Full: .*may not work.*\n(?:\nThe above exception .*\n\n{_FRAMES}.*\n)*"
+    rf"{_FRAMES}\S+Full: .*(?:may not work|policy limit reached).*\n"
+    rf"(?:\nThe above exception .*\n\n{_FRAMES}.*\n)*"
 )
 
 
@@ -181,13 +184,20 @@ class Ledger:
         placed, told = order["placed"], order["told"]
         outcome, awaited = told["outcome"], f"{name}/{placed['awaited']}"
         if outcome not in order.get("given up", placed)["outcomes"]:
-            if not (outcome == GONE and told["may_be_gone"]):
+            is_gone = outcome == GONE and told["may_be_gone"]
+            if not is_gone and not self._lacked_allowance(awaited, told["time_s"]):
                 yield f"wrong outcome: the waiter of {name} was told {outcome}"
         elif outcome == "done":
             if not self.steps[awaited].was_done(told["time_s"]):
                 yield f"early outcome: the waiter of {name} was told before {awaited} was done"
             if told["result"] != placed["result"]:
                 yield f"wrong result: {name} returned {told['result']}, not {placed['result']}"
+
+    def _lacked_allowance(self, name, until_s):
+        """Return whether a step has failed at a limit, while its worker had no right to work."""
+        failures = (each for each in self.steps[name].failures if "TubeFull" in each["kinds"])
+        times_s = (each["time_s"] for each in failures if each["time_s"] <= until_s)
+        return any(_overlaps(self.revocations, time_s, time_s) for time_s in times_s)
 
     def _find_record(self, step_name, event):
         """Return a record of a step's order, or an empty one. Scheduled steps have no order."""

@@ -167,6 +167,21 @@ def test_waiter_receives_the_result_after_the_step(events, problems):
     assert judge(f"{BEGIN}, {events}") == problems
 
 
+@pytest.mark.parametrize(
+    ("events", "problems"),
+    [
+        ("failed-full o/b, told-dead o, revoked w", []),
+        ("failed-full o/b, told-dead o", ["wrong outcome"]),
+        ("revoked w, failed-full o/b, told-dead o", ["wrong outcome"]),
+        ("told-dead o, failed-full o/b, revoked w", ["wrong outcome"]),
+        ("failed o/b, told-dead o, revoked w", ["wrong outcome"]),
+    ],
+)
+def test_waiter_may_see_a_put_that_was_rejected_during_a_revocation(events, problems):
+    history = f"{BEGIN}, done o/a, started o/b, {events}, started o/b, done o/b"
+    assert judge(history, allowed_errors={"Retry", "TubeFull"}) == problems
+
+
 def test_summaries_of_different_results_differ():
     invoice = create_invoice("o/1")
     results = invoice, invoice[:-1], invoice.encode(), [invoice], create_invoice("o/2")
@@ -238,9 +253,12 @@ def test_logs_are_judged():
     assert judge_log(["Traceback (most recent call last):"]) == ["traceback"]
 
 
-def test_only_a_revocation_excuses_the_traceback_of_a_rejected_put():
+@pytest.mark.parametrize(
+    "cause", ["low on memory, or the user may not work", "policy limit reached"]
+)
+def test_only_a_revocation_excuses_the_traceback_of_a_rejected_put(cause):
     frames = "Traceback (most recent call last):\n  File x\n    put()\n"
-    rejected = f"{frames}errors.TubeFull: low on memory, or the user may not work\n"
+    rejected = f"{frames}errors.TubeFull: {cause}\n"
     wrapped = f"{rejected}\nThe above exception was the cause:\n\n{frames}SendTaskError\n"
     assert list(check_log("log", wrapped)) == ["traceback: log has 2"]
     assert list(check_log("log", wrapped, was_revoked=True)) == []
