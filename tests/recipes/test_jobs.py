@@ -61,11 +61,8 @@ def test_replay_of_an_error_reruns_only_the_jobs_of_the_bad_deployment(terminal,
     (kind,) = (row.split()[0] for row in rows if "KeyError" in row)
     terminal.save("monitoring", "shop.py", {'["card"]': '.get("card", "invoice")'})
     terminal.follow("monitoring", "raftd errors orders KIND --replay", {"KIND": kind})
-    assert (
-        terminal.follow("monitoring", "raftd work orders").count("charging invoice")
-        == len(ids)
-        == 5
-    )
+    # With PYTHONUNBUFFERED, a line of the log can appear between the words of a `print`.
+    assert terminal.follow("monitoring", "raftd work orders").count("invoice") == len(ids) == 5
     assert [job.id for job in queue.find("orders.dead")] == [invalid]
 
 
@@ -141,7 +138,7 @@ def test_held_group_continues_in_order(terminal, queue, policy, remedy, rest):
 
 @pytest.mark.parametrize(("ttr", "runs_twice"), [(1, True), (60, False)])
 def test_time_to_run_must_outlast_a_pause_of_the_worker(terminal, queue, ttr, runs_twice):
-    assert has_text("troubleshooting", "raise `--ttr` above 1.5 times its longest pause")
+    assert has_text("troubleshooting", "raise `--ttr` above twice its longest pause")
     id = int(terminal.run(f"raftd put exports x --ttr {ttr}"))
     with freeze_busy_worker(terminal):
         second = queue.reserve("exports", timeout=3)
