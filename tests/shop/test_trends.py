@@ -26,12 +26,12 @@ from tests.shop.trends import Trends
 def test_growth_is_found(quantity, value_at, is_flat):
     trends = Trends(3_600)
     for minute in range(60):
-        trends.add(quantity, "node 1", 60 * minute, value_at(minute))
+        trends.add(quantity, "celery", 60 * minute, value_at(minute))
     assert (not list(trends.find_growth())) == is_flat
 
 
-@pytest.mark.parametrize(("late", "is_flat"), [(60, True), (65, False)])
-def test_node_may_grow_only_to_the_size_of_the_largest(late, is_flat):
+@pytest.mark.parametrize(("late", "is_flat"), [(60, True), (64, True), (65, False)])
+def test_node_may_grow_only_a_little_beyond_the_largest(late, is_flat):
     trends = Trends(3_600)
     for minute in range(60):
         trends.add("memory", "node 1", 60 * minute, 60)

@@ -14,16 +14,22 @@ WARM_UP = 0.25
 
 
 class Quantity(NamedTuple):
-    """A quantity is flat if it grows by at most `slack` plus `share` of its value."""
+    """A quantity is flat if it grows by at most `slack` plus `share` of its value.
+
+    A node may grow by `node_slack` more.
+    """
 
     title: str
     slack: float
     share: float = 0
     summarize: Callable[[list[float]], float] = median
+    node_slack: float = 0
 
 
 QUANTITIES = {
-    "memory": Quantity("memory in MiB", 1, 0.02),
+    # Some bounded tables of a node take longer to fill than the warm-up: the outcomes of removed
+    # jobs, the first attempts of retried jobs, and the history.
+    "memory": Quantity("memory in MiB", 1, 0.02, node_slack=2),
     "descriptors": Quantity("file descriptors", 2),
     "threads": Quantity("threads", 1),
     # The log grows until the next snapshot, so only the peaks are comparable.
@@ -62,8 +68,11 @@ class Trends:
         nodes = [row for row in compared if row[1].startswith("node ")]
         for row in compared:
             quantity, subject, early, late = row
-            base = max(each[2] for each in nodes if each[0] is quantity) if row in nodes else early
-            if late > base * (1 + quantity.share) + quantity.slack:
+            base, slack = early, quantity.slack
+            if row in nodes:
+                base = max(each[2] for each in nodes if each[0] is quantity)
+                slack += quantity.node_slack
+            if late > base * (1 + quantity.share) + slack:
                 yield f"growth: {quantity.title} of {subject} rose from {early:.1f} to {late:.1f}"
 
     def describe(self):
