@@ -117,7 +117,7 @@ def _job_put_as_buried_is_ready(original: Any) -> Any:
     )
 
 
-@mutant("job put back at the end of its group", groups, "rejoin", seed=81)
+@mutant("job put back at the end of its group", groups, "rejoin")
 def _job_put_back_at_the_end_of_its_group(original: Any) -> Any:
     return groups.join
 

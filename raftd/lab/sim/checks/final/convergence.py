@@ -222,9 +222,14 @@ class ConvergenceCheck:
             _IDLE_TIMEOUT_MS, self._are_all_caught_up, lambda: "the nodes' final states differ"
         )
 
+    @property
+    def _patience_ms(self) -> int:
+        """The longest time for which a silence limit keeps a session without a client."""
+        return MAX_PATIENCE_MS if self._sim.options.has_stalls else 0
+
     def _wait_until_idle(self) -> None:
         self._sim.wait(
-            _IDLE_TIMEOUT_MS + (MAX_PATIENCE_MS if self._sim.options.has_stalls else 0),
+            _IDLE_TIMEOUT_MS + self._patience_ms,
             lambda: self._has_serving_leader() and not self._find_unfinished_work(),
             lambda: f"unfinished work: {self._find_unfinished_work()}",
         )
@@ -240,7 +245,12 @@ class ConvergenceCheck:
                 # This feature level does not support sessions, so none was created.
                 session.is_ended = True
             return
-        sim.wait(_BURST_TIMEOUT_MS, self._attach, lambda: "a client did not attach to its session")
+        # A client that now logs in as another user is refused until its session has expired.
+        sim.wait(
+            _BURST_TIMEOUT_MS + self._patience_ms,
+            self._attach,
+            lambda: "a client did not attach to its session",
+        )
         if sim.sessions and any(
             process.node.machine.schedules.by_name for process in self._alive.values()
         ):
