@@ -69,6 +69,15 @@ def test_connection_loses_its_jobs_and_its_wait_but_keeps_its_current_tube():
     assert queue.where(id + 1) == ("out", "ready")
 
 
+def test_failure_has_the_name_of_an_http_worker():
+    queue = Policies()
+    id = queue.put()
+    queue.do(c.Perform(3, o.Reserve(["mail"], worker_name="mail-1")))
+    end(queue, CONNECTION)
+    ((_, worker, error),) = queue.machine.tracking.find_details(id).failures
+    assert (worker, error) == ("mail-1", "the worker disconnected")
+
+
 def test_id_of_a_connection_is_not_reused_after_a_restart():
     queue = Policies()
     queue.entry(c.OpenGateway(1, 2))

@@ -55,7 +55,8 @@ def _end_connection(queue: Queue, session: ConnectionSession) -> None:
     if session.waiting:
         reservations.end_wait(queue, session)
     holder = AnySession(session.key)
-    holder.reserved, holder.login, holder.is_closed = session.reserved, session.login, True
+    holder.name, holder.login, holder.is_closed = session.name, session.login, True
+    holder.reserved = session.reserved
     session.detach_reservations()
     permissions.log_out(queue, holder)
     queue.closing.append(holder)
