@@ -7,6 +7,8 @@ const MINUTES = Number(process.env.SOAK_MINUTES ?? 60);
 const TUBE = "shop.soak";
 /** One leaked object of 100 bytes for each job would exceed this. */
 const MAX_GROWTH_BYTES = 1 << 20;
+/** Machine code counts as heap, and V8 would keep adding it as more functions become hot. */
+const FLAGS = ["--no-opt", "--no-maglev", "--no-sparkplug", "--expose-gc", "--input-type=module"];
 
 /** Every kind of outcome occurs. On SIGUSR2, the worker prints its memory. */
 const WORKER = `
@@ -39,7 +41,7 @@ test(`a worker's memory is flat while a node is killed each minute for ${MINUTES
   const cluster = await Cluster.start({ size: 3, isSecure: true });
   t.after(() => cluster.stop());
   const env = { ...process.env, RAFTD_URL: cluster.url };
-  const worker = startProgram(t, ["--expose-gc", "--input-type=module", "--eval", WORKER], { env });
+  const worker = startProgram(t, [...FLAGS, "--eval", WORKER], { env });
   const producer = cluster.connect(t);
   let count = 0;
   const produce = async (seconds) => {
@@ -62,11 +64,12 @@ test(`a worker's memory is flat while a node is killed each minute for ${MINUTES
   const samples = worker.output.trim().split("\n").map(JSON.parse);
   const findLowest = (from, name) =>
     Math.min(...samples.slice(from, from + MINUTES / 6).map((sample) => sample[name]));
-  // The first sixth is left out, because V8 is still compiling.
+  // The first sixth is left out, because V8 compiles each function to bytecode at its first call.
   const [early, late] = [MINUTES / 6, (5 * MINUTES) / 6];
   for (const name of ["used", "rss"]) {
     t.diagnostic(`${name}: ${findLowest(early, name)} bytes, then ${findLowest(late, name)}`);
   }
+  t.diagnostic(`KiB used, by minute: ${samples.map((sample) => sample.used >> 10).join(" ")}`);
   t.diagnostic(`${count} jobs were put`);
   assert.ok(findLowest(late, "used") - findLowest(early, "used") < MAX_GROWTH_BYTES);
 });
