@@ -28,6 +28,8 @@ def test_puts_resume_after_every_fault(tmp_path):
             first = server.processes()[0]
             (measure_outage_s,) = measure(server, fault, 1, lines.append)
             assert measure_outage_s > 0
+            # Otherwise, the next fault would measure how long a node takes to start.
+            assert all(map(server.cluster.stats, server.cluster.nodes)), fault
             assert server.processes()[0] != first, fault
         server.check()
     assert [line.split(",")[2].strip() for line in lines] == list(FAULTS)

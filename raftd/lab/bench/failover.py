@@ -2,7 +2,8 @@
 
 The benchmark kills, pauses or isolates the leader, or transfers leadership, while one client per
 node puts jobs sequentially. The outage is the longest gap between consecutive replies, across all
-clients, from just before the fault until puts succeed again.
+clients, from just before the fault until puts succeed again. The next fault waits until the former
+leader accepts puts, because two missing nodes would leave no majority.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import statistics
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -30,7 +31,6 @@ from twisted.internet.threads import blockingCallFromThread
 from raftd.client.admin_connection import AdminConnection
 from raftd.common.console_width import ensure_width
 from raftd.errors import LoadError, LocalError
-from raftd.lab.bench.loaders.connection import LoadConnection
 from raftd.lab.bench.loaders.generator import CONNECTIONS
 from raftd.lab.bench.servers import COMPARISON_SERVERS
 from raftd.lab.bench.servers.base import NotInstalled, Server
@@ -64,6 +64,28 @@ class FailoverOptions(msgspec.Struct, frozen=True):
     data: Path | None
 
 
+def _put_jobs(server: Server, address: tuple[str, int]) -> Iterator[bool]:
+    """Put jobs at one node, and yield after each reply. Stop at the first failure."""
+    connect = CONNECTIONS[server.protocol]
+    with suppress(OSError, LoadError), closing(connect(address, _TUBE, _BODY)) as connection:
+        connection.socket.settimeout(_REPLY_TIMEOUT_S)
+        while True:
+            connection.put(1)
+            while not connection.puts_done:
+                connection.receive()
+            connection.puts_done = 0
+            yield True
+
+
+def _wait_for_all_nodes(server: Server) -> None:
+    """Wait until each node has accepted a put. Raises LocalError."""
+    wait_for(
+        lambda: all(any(_put_jobs(server, address)) for address in server.addresses),
+        _TIMEOUT_S,
+        "every node to accept a put",
+    )
+
+
 class _Clients:
     """Client threads, one per node. `reply_times` records when each reply arrived."""
 
@@ -89,26 +111,12 @@ class _Clients:
     def _run(self, number: int) -> None:
         addresses = self._server.addresses
         for position in itertools.count(number):
-            if self._stopped.is_set():
+            for _ in _put_jobs(self._server, addresses[position % len(addresses)]):
+                self.reply_times.append(time.monotonic())
+                if self._stopped.is_set():
+                    return
+            if self._stopped.wait(_RECONNECT_S):
                 return
-            with suppress(OSError, LoadError):
-                connection = CONNECTIONS[self._server.protocol](
-                    addresses[position % len(addresses)], _TUBE, _BODY
-                )
-                try:
-                    self._put(connection)
-                finally:
-                    connection.close()
-            self._stopped.wait(_RECONNECT_S)
-
-    def _put(self, connection: LoadConnection) -> None:
-        connection.socket.settimeout(_REPLY_TIMEOUT_S)
-        while not self._stopped.is_set():
-            connection.put(1)
-            while not connection.puts_done:
-                connection.receive()
-            connection.puts_done = 0
-            self.reply_times.append(time.monotonic())
 
     def measure_outage_s(self, began: float, ended: float) -> float:
         """Wait for recovery and return the longest gap between replies, in seconds.
@@ -220,6 +228,7 @@ def measure(server: Server, fault: Fault, times: int, report: Callable[[str], No
                 gaps.append(clients.measure_outage_s(began, time.monotonic()))
             finally:
                 repair()
+            _wait_for_all_nodes(server)
             report(f"{server.name}, {fault}, {number} of {times}: {gaps[-1] * 1e3:,.0f} ms")
     return gaps
 
