@@ -36,10 +36,16 @@ class JobDetails(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_
     @property
     def size_bytes(self) -> int:
         """The approximate memory for the texts."""
-        size_bytes = _ITEM_BYTES * len(self.headers) + sizes.header_bytes(self.headers)
+        return self.measure_headers() + self.measure_failures()
+
+    def measure_headers(self) -> int:
+        return _ITEM_BYTES * len(self.headers) + sizes.header_bytes(self.headers)
+
+    def measure_failures(self) -> int:
+        size_bytes = sizes.text_bytes(self.traceback)
         for _, worker, error in self.failures:
             size_bytes += _ITEM_BYTES + sizes.text_bytes(worker) + sizes.text_bytes(error)
-        return size_bytes + sizes.text_bytes(self.traceback)
+        return size_bytes
 
 
 NO_DETAILS = JobDetails()
@@ -54,9 +60,8 @@ class DetailsTable(OptionTable[JobDetails]):
         return None
 
     def measure(self, row: JobDetails) -> tuple[int, int]:
-        size_bytes = put_bytes = sizes.DETAILS + row.size_bytes
-        if row.failures or row.traceback:
-            put_bytes = sizes.DETAILS + JobDetails(row.headers).size_bytes
+        put_bytes = sizes.DETAILS + row.measure_headers()
+        size_bytes = put_bytes + row.measure_failures()
         return size_bytes, put_bytes if row.headers or row.time_limit_ms else 0
 
     def count_text_bytes(self, row: JobDetails) -> int:
