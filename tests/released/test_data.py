@@ -144,9 +144,12 @@ class Version:
         self.address = MemberAddress("127.0.0.1", peer, client)
         address = {"host": "127.0.0.1", "line": line, "client": client, "peer": peer, "http": http}
         self.config = directory / "cluster.yaml"
-        self.config.write_text(
-            yaml.safe_dump({"cluster": CLUSTER, "data": "data", "nodes": {1: address}})
-        )
+        settings = {"cluster": CLUSTER, "data": "data", "nodes": {1: address}}
+        # The default depends on the machine, so use the limit with which the replies were recorded.
+        status = self.replies.get("raftd status --json", "")
+        if limit := re.search(r'"max_memory_bytes": (\d+)', status):
+            settings["max_memory_bytes"] = int(limit[1])
+        self.config.write_text(yaml.safe_dump(settings))
 
     @asynccontextmanager
     async def served(self):
@@ -161,6 +164,7 @@ class Version:
             )
 
         service = RaftdService(config.load(str(self.config)), 1, reactor)
+        self._service = service
         service.privilegedStartService()
         service.startService()
         try:
@@ -179,6 +183,8 @@ class Version:
         if arguments[0] in OPERATE:
             arguments += ["--config", str(self.config)]
         elif arguments[0] == "status":
+            # The session of the previous request ends only when its closing has been committed.
+            wait_for(lambda: not self._service.node.machine.gateways[1].clients)
             arguments.append(
                 f"127.0.0.1:{self.node.client}"
             )  # with a file it connects to all members
