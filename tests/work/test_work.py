@@ -219,7 +219,8 @@ def test_second_signal_ends_a_blocked_event_loop(queue, workers):
     process = workers.start("tasks:work_async")
     workers.wait_for("begun block")
     process.send_signal(signal.SIGINT)
-    assert workers.stop(process)[0] == 128 + signal.SIGTERM
+    # If both signals are pending at once, the kernel runs their handlers in the reverse order.
+    assert workers.stop(process)[0] - 128 in (signal.SIGINT, signal.SIGTERM)
 
 
 def expire_reservation(queue: Client, tube: str) -> None:
