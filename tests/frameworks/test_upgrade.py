@@ -1,4 +1,4 @@
-"""Test that the workers, clients and results of the last release outlast an upgrade of a node."""
+"""Test that the workers, clients and results of recent releases outlast an upgrade of a node."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from raftd import __version__
 from raftd.client import Client
 from raftd.client.admin_connection import AdminConnection
 from raftd.schema.levels import FEATURE_LEVEL
@@ -27,7 +28,8 @@ for framework in backlog.CREATE:
 
 pytestmark = pytest.mark.load
 
-LEVEL = max(RELEASED)
+#: The last release, and the last release whose upgrade raises the feature level.
+LEVELS = sorted({max(RELEASED), max(level for level in RELEASED if level < FEATURE_LEVEL)})
 #: The workflows that end before the upgrade, that span it, and that each version starts after it.
 NAMES = ("finished", "unfinished", "released", "current")
 STEPS = [
@@ -36,13 +38,14 @@ STEPS = [
 ]
 
 
-def read_level(cluster):
+def read_status(cluster):
     with AdminConnection(cluster.address(1, "client"), upgrade.WAIT_S) as connection:
-        return connection.send_request(StatusRequest(1)).reply.feature_level
+        return connection.send_request(StatusRequest(1)).reply
 
 
-def test_released_workers_and_results_outlast_an_upgrade(tmp_path, monkeypatch):
-    source = find_package(LEVEL)
+@pytest.mark.parametrize("level", LEVELS)
+def test_released_workers_and_results_outlast_an_upgrade(tmp_path, monkeypatch, level):
+    source = find_package(level)
     released, current = os.pathsep.join(map(str, (source, ROOT))), str(ROOT)
 
     def run(path, *arguments):
@@ -60,7 +63,7 @@ def test_released_workers_and_results_outlast_an_upgrade(tmp_path, monkeypatch):
             start_workers(stack, cluster)
         cluster.leader()
         queue = stack.enter_context(Client(url(cluster), timeout=upgrade.WAIT_S))
-        wait_for(lambda: read_level(cluster) == LEVEL)
+        wait_for(lambda: read_status(cluster).feature_level == level)
         queue.set_policy("default", {"retain_s": 600})
         run(released, "send", "finished")
         run(released, "read", "finished")
@@ -71,7 +74,8 @@ def test_released_workers_and_results_outlast_an_upgrade(tmp_path, monkeypatch):
         cluster.running[1].stop()
         cluster.start(1)
         cluster.leader()
-        wait_for(lambda: read_level(cluster) == FEATURE_LEVEL)
+        wait_for(lambda: read_status(cluster).feature_level == FEATURE_LEVEL)
+        assert read_status(cluster).version == __version__
         queue.resume(backlog.LAST_MEMBERS)
         run(released, "send", "released")
         run(current, "send", "current")

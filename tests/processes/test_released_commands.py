@@ -20,9 +20,9 @@ from tests.released.versions import RELEASED, find_package
 pytestmark = pytest.mark.load
 
 #: The released levels that have Python clients.
-CLIENT_LEVELS = [6, 7, 8, 9, 10]
+CLIENT_LEVELS = [6, 7, 8, 9, 10, 11]
 #: The version number of each released level.
-VERSIONS = {1: "0.1.0", 6: "0.1.0", 7: "0.2.0", 8: "0.3.0", 9: "0.4.0", 10: "0.5.0"}
+VERSIONS = {1: "0.1.0", 6: "0.1.0", 7: "0.2.0", 8: "0.3.0", 9: "0.4.0", 10: "0.5.0", 11: "0.6.0"}
 
 
 class SourceCluster(ProcessCluster):

@@ -28,6 +28,16 @@ from raftd.client import AsyncClient, Client
 
 #: The tubes from which examples reserve jobs that they have not put.
 _TUBES = ("mail", "clicks")
+_CELERY_APPLICATION = """
+import raftd.celery
+from celery import Celery
+
+app = Celery("shop")
+raftd.celery.configure(app)
+
+@app.task
+def count_words(path): pass
+"""
 
 
 def _limit_loops(tree):
@@ -125,6 +135,9 @@ def _prepare(source, names, stack):
         command = [sys.executable, "-m", "taskiq", "worker", "shop:broker", "--workers", "1"]
         stack.callback(stack.enter_context(subprocess.Popen(command)).terminate)
         sys.argv[1:] = ["shop.py"]
+    if "producer.batch()" in source:  # continues the example of the guide to Celery
+        names["paths"] = ["first.txt", "second.txt"]
+        exec(_CELERY_APPLICATION, names)
     if "cancel(1)" in source:  # the pages share a node, so job 1 is gone
         return source.replace("cancel(1)", f"cancel({names['queue'].put('later', '')})")
     if "from shop import send_receipt" in source:

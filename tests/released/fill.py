@@ -155,6 +155,25 @@ def fill_workflows(queue: Any) -> None:
         store.set(key, value, CENTURY_S if key == "small" else None)
 
 
+def fill_turns(queue: Any) -> None:
+    """Create tubes that have taken turns, a retry, a restarted time to live and a paused interval
+    (feature level 11)."""
+    for tube in ("left", "right"):
+        queue.put_many(tube, ["served", "remains"])
+    for _ in range(2):
+        queue.reserve("left", "right", takes_turns=True).delete()
+    queue.put("snoozed", "a retry")
+    for _ in range(2):
+        queue.reserve("snoozed").snooze(0)
+    id = queue.put("restarted", "kicked", ttl=CENTURY_S)
+    queue.reserve("restarted").bury()
+    queue.kick_job(id)
+    queue.set_schedule("interval", {"tube": "planned", "body": "go", "every_s": CENTURY_S})
+    while queue.schedule("interval").next is None:
+        pass  # the leader soon computes it
+    queue.pause_schedule("interval")
+
+
 def hold_connections(
     address: tuple[str, int], login: bytes, take_snapshot: Callable[[], object]
 ) -> None:
@@ -199,6 +218,7 @@ if __name__ == "__main__":
             "policies": fill_policies,
             "lifetimes": fill_lifetimes,
             "workflows": fill_workflows,
+            "turns": fill_turns,
         }
         with Client(url) as client:
             steps[step](client)

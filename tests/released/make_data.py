@@ -51,7 +51,7 @@ NODE_COMMANDS = {
         *("schedule list --json", "schedule show report --json"),
     ),
 }
-NODE_COMMANDS[7] = NODE_COMMANDS[8] = NODE_COMMANDS[9] = NODE_COMMANDS[10] = NODE_COMMANDS[6]
+NODE_COMMANDS |= {level: NODE_COMMANDS[6] for level in RELEASED if level > 6}
 
 
 class Released:
@@ -139,6 +139,8 @@ def fill(version: Released, level: int) -> None:
             version.run("python", script, "lifetimes", version.url)
         if level > 7:
             version.run("python", script, "workflows", version.url)
+        if level > 10:
+            version.run("python", script, "turns", version.url)
         make_users(version)
         version.call("PUT", "/topic", {"topic": "owned"})
         login = f"auth root {version.node.token}\r\n".encode()

@@ -303,6 +303,34 @@ async def use_level_10(queue: Any) -> None:
     show("kinds of TubeFull", [issubclass(error, client.TubeFull) for error in errors])
 
 
+async def use_level_11(queue: Any) -> None:
+    tubes = "left", "right"
+    for tube in tubes:
+        await get(queue.put_many(tube, ["1", "2", "3", "4"]))
+    for _ in range(2):
+        job = await get(queue.reserve(*tubes, takes_turns=True))
+        show("reserve in turns", [job.tube, job.text])
+        await get(job.delete())
+    batch = await get(queue.reserve_many(*tubes, count=2, takes_turns=True))
+    show("reserve_many in turns", [[job.tube, job.text] for job in batch])
+    for job in batch:
+        await get(job.delete())
+    jobs = queue.jobs(*reversed(tubes), takes_turns=False)
+    for _ in range(4):
+        job = await take(jobs)
+        show("jobs in the listed order", [job.tube, job.text])
+        await get(job.delete())
+    jobs.stop()
+
+    await show_error("resume of no tube", lambda: queue.resume("nothing"))
+    await get(queue.set_policy("narrow", {"max_jobs": 1}))
+    await get(queue.put("wide", "step"))
+    job = await get(queue.reserve("wide"))
+    successors = [client.Successor("narrow", body) for body in ("1", "2")]
+    await show_error("successors that can never fit", lambda: job.delete(put=successors))
+    await get(job.delete())
+
+
 async def use_all(queue: Any) -> None:
     await use_jobs(queue)
     await use_policies(queue)
@@ -317,6 +345,8 @@ async def use_all(queue: Any) -> None:
         await use_level_9(queue)
     if int(sys.argv[2]) >= 10:
         await use_level_10(queue)
+    if int(sys.argv[2]) >= 11:
+        await use_level_11(queue)
     await get(queue.put("held", "until the client is closed"))
     show("reserve without a timeout", (await get(queue.reserve("held"))).id)
 

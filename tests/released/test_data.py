@@ -299,6 +299,12 @@ def test_a_snapshot_is_loaded_with_all_data(version):
         (large,) = (job for job in machine.jobs.values() if job.tube.name == "large")
         assert isinstance(large.body, StoredBody)
         assert machine.keys.used["large-1"][2:4] == (large.id, 1)
+    if version.level >= 11:
+        jobs = {job.tube.name: job for job in machine.jobs.values()}
+        assert 0 < machine.tubes["left"].turn < machine.tubes["right"].turn
+        assert jobs["snoozed"].activity.retry_since_ms > 0
+        assert machine.policies.own_expiries.get(jobs["restarted"].id)
+        assert list(machine.schedules.paused_next_ms) == ["interval"]
 
 
 @pytest.mark.parametrize(
@@ -314,6 +320,8 @@ def test_a_snapshot_is_loaded_with_all_data(version):
         (9, "encrypted"),
         (10, "backup"),
         (10, "encrypted"),
+        (11, "backup"),
+        (11, "encrypted"),
     ],
     indirect=["version"],
 )

@@ -12,6 +12,7 @@ from pathlib import Path
 from textwrap import dedent
 
 import pytest
+import yaml
 
 from raftd.testing.local_cluster import LocalCluster
 from tests.client.harness import url
@@ -32,8 +33,18 @@ def find_examples(text):
         source = SHELL_LINE.sub("", dedent(fenced or indented)).strip()
         if language == "python" or (indented and is_python(source)):
             yield source
+        elif language == "yaml" and "kind: ConfigMap" in source:
+            yield from find_mounted_programs(source)
         else:
             assert not re.search(r"(from|import) raftd\b", source), f"not run: {source}"
+
+
+def find_mounted_programs(source):
+    """Yield the Python files in the ConfigMaps of a Kubernetes manifest."""
+    for resource in yaml.safe_load_all(source):
+        for name, text in resource.get("data", {}).items():
+            if name.endswith(".py"):
+                yield f"# {name}\n{text}"
 
 
 def is_python(source):

@@ -78,7 +78,7 @@ def share_results(peers):
         assert reader("get", id) == [0, 1]
 
 
-@pytest.mark.parametrize("level", [8, 9, 10])
+@pytest.mark.parametrize("level", [8, 9, 10, 11])
 def test_results_and_chords_are_shared_during_a_rolling_upgrade(tmp_path, level):
     source = find_package(level)
     with MixedCluster(tmp_path, source) as cluster, ExitStack() as stack:

@@ -17,7 +17,15 @@ REPOSITORY = Path(__file__).parents[2]
 RECORDED = Path(__file__).parent / "recorded"
 
 #: The commit of each released version, by its feature level.
-RELEASED = {1: "2fb8579", 6: "07d7dfe", 7: "b07a76e", 8: "f36a2f9", 9: "b5b0cd3", 10: "55e065e"}
+RELEASED = {
+    1: "2fb8579",
+    6: "07d7dfe",
+    7: "b07a76e",
+    8: "f36a2f9",
+    9: "b5b0cd3",
+    10: "55e065e",
+    11: "ca79c16",
+}
 
 
 def find_package(level: int) -> Path:
