@@ -99,3 +99,9 @@ def test_upgrade_table_lists_each_released_version():
     text = read_section("versions")
     rows = re.findall(r"^\| [\d.]+ \| (\w+) \| (\d+) \|", text, re.MULTILINE)
     assert {int(level): commit for commit, level in rows} == RELEASED
+
+
+def test_nothing_advises_installing_raftd_by_its_name():
+    """The packages are not published, so the name finds nothing or a stranger's package."""
+    command = r"""(?:pipx?|uv|npm) (?:\w+ )?(?:install|add) (?:-\S+ )*['"]?raftd(?![\w/-])"""
+    assert [name for name, text in texts().items() if re.search(command, text)] == []

@@ -19,7 +19,7 @@ from tests.frameworks import backlog
 from tests.frameworks.harness import start_workers
 
 for framework in backlog.CREATE:
-    pytest.importorskip(framework, reason=f"requires pip install 'raftd[{framework}]'")
+    pytest.importorskip(framework, reason=f"requires pip install '.[{framework}]'")
 
 pytestmark = pytest.mark.load
 

@@ -22,7 +22,7 @@ from tests.client.harness import SHORT_TIME_LIMIT, wait_for_states
 from tests.frameworks.harness import kill
 from tests.paths import ROOT
 
-chord = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'").chord
+chord = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'").chord
 
 WAIT_S = 60
 CHORD_SIZE = int(os.environ.get("RAFTD_CHORD_SIZE", "40"))

@@ -12,7 +12,7 @@ from raftd.client import TubeFull
 from raftd.client.brokers.follow_ups import current_attempt, record_errors
 from raftd.schema.operations import Bury, Fail
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
 gevent = pytest.importorskip("gevent", reason="requires gevent: pip install gevent")
 
 

@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
 
 from celery.app.task import Context  # noqa: E402
 

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
 
 from raftd.client import Client  # noqa: E402
 from raftd.client.brokers.batches import run_steps  # noqa: E402

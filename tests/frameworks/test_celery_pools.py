@@ -14,7 +14,7 @@ import pytest
 from raftd.testing.local_cluster import wait_for
 from tests.frameworks.harness import CeleryWorker, use_up_allowance
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
 
 pytestmark = pytest.mark.load
 

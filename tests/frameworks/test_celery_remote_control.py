@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
 
 from raftd.celery import remote_control  # noqa: E402
 

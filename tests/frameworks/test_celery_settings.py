@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
 
 from raftd.celery import configure, settings  # noqa: E402
 from raftd.cli.security.roles import describe_settings  # noqa: E402

@@ -17,7 +17,7 @@ from uuid import uuid4
 
 import pytest
 
-django = pytest.importorskip("django", reason="requires pip install 'raftd[django]'")
+django = pytest.importorskip("django", reason="requires pip install '.[django]'")
 
 from asgiref.sync import async_to_sync  # noqa: E402
 from django.conf import settings  # noqa: E402

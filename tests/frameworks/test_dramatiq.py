@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-dramatiq = pytest.importorskip("dramatiq", reason="requires pip install 'raftd[dramatiq]'")
+dramatiq = pytest.importorskip("dramatiq", reason="requires pip install '.[dramatiq]'")
 
 from dramatiq.middleware import ShutdownNotifications, TimeLimit  # noqa: E402
 from dramatiq.results import ResultFailure, ResultMissing, Results, ResultTimeout  # noqa: E402

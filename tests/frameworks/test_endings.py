@@ -8,9 +8,9 @@ from uuid import uuid4
 
 import pytest
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
-dramatiq = pytest.importorskip("dramatiq", reason="requires pip install 'raftd[dramatiq]'")
-taskiq = pytest.importorskip("taskiq", reason="requires pip install 'raftd[taskiq]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
+dramatiq = pytest.importorskip("dramatiq", reason="requires pip install '.[dramatiq]'")
+taskiq = pytest.importorskip("taskiq", reason="requires pip install '.[taskiq]'")
 
 from celery.exceptions import ChordError, TaskError, TaskRevokedError  # noqa: E402
 from dramatiq.results import ResultFailure, ResultMissing, Results  # noqa: E402

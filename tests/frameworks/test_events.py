@@ -11,7 +11,7 @@ from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import url
 
-kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
+kombu = pytest.importorskip("kombu", reason="requires kombu: pip install '.[celery]'")
 
 
 @pytest.mark.slow

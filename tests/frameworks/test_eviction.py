@@ -7,8 +7,8 @@ from uuid import uuid4
 
 import pytest
 
-dramatiq = pytest.importorskip("dramatiq", reason="requires pip install 'raftd[dramatiq]'")
-taskiq = pytest.importorskip("taskiq", reason="requires pip install 'raftd[taskiq]'")
+dramatiq = pytest.importorskip("dramatiq", reason="requires pip install '.[dramatiq]'")
+taskiq = pytest.importorskip("taskiq", reason="requires pip install '.[taskiq]'")
 
 import raftd.dramatiq as raftd_dramatiq  # noqa: E402
 import raftd.taskiq as raftd_taskiq  # noqa: E402

@@ -17,8 +17,8 @@ from uuid import uuid4
 
 import pytest
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
-pytest.importorskip("dramatiq", reason="requires Dramatiq: pip install 'raftd[dramatiq]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
+pytest.importorskip("dramatiq", reason="requires Dramatiq: pip install '.[dramatiq]'")
 
 from celery.exceptions import OperationalError, SoftTimeLimitExceeded  # noqa: E402
 

@@ -102,7 +102,7 @@ class Scenario:
 
 @pytest.fixture(params=FRAMEWORKS)
 def scenario(request, tmp_path):
-    pytest.importorskip(request.param, reason=f"requires pip install 'raftd[{request.param}]'")
+    pytest.importorskip(request.param, reason=f"requires pip install '.[{request.param}]'")
     with ExitStack() as stack:
         yield Scenario(request.param, tmp_path, stack)
 
@@ -173,6 +173,6 @@ def test_task_that_kills_its_worker_becomes_a_dead_letter(scenario):
 @pytest.mark.parametrize("name", ["celery-prefork", "celery-solo", "dramatiq", "taskiq"])
 def test_graceful_restarts_of_a_busy_worker(name, tmp_path):
     framework = name.partition("-")[0]
-    pytest.importorskip(framework, reason=f"requires pip install 'raftd[{framework}]'")
+    pytest.importorskip(framework, reason=f"requires pip install '.[{framework}]'")
     outcome = restart_worker(name, 1, tmp_path, backlog=60)
     assert (outcome.repeated, outcome.lost, outcome.failed_stops) == (0, 0, 0)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
 
 from raftd.celery import follow_ups  # noqa: E402
 from raftd.client.brokers.follow_ups import current_attempt  # noqa: E402

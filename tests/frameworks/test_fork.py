@@ -28,7 +28,7 @@ def run_in_child(function):
 
 @pytest.mark.parametrize("framework", ["celery", "dramatiq"])
 def test_parent_and_child_send_tasks(node_url, raftd, framework):
-    pytest.importorskip(framework, reason=f"requires pip install 'raftd[{framework}]'")
+    pytest.importorskip(framework, reason=f"requires pip install '.[{framework}]'")
     _, send = CREATE[framework](node_url, f"{framework}-fork")
     send("before")
     run_in_child(lambda: send("child"))
@@ -37,7 +37,7 @@ def test_parent_and_child_send_tasks(node_url, raftd, framework):
 
 
 def test_child_sends_tasks_with_a_started_taskiq_broker(node_url, raftd):
-    pytest.importorskip("taskiq", reason="requires pip install 'raftd[taskiq]'")
+    pytest.importorskip("taskiq", reason="requires pip install '.[taskiq]'")
     broker, _ = CREATE["taskiq"](node_url, "taskiq-fork")
     send = broker.find_task("task").kiq
     with asyncio.Runner() as runner:
@@ -50,7 +50,7 @@ def test_child_sends_tasks_with_a_started_taskiq_broker(node_url, raftd):
 
 
 def test_child_leaves_the_messages_and_queues_of_its_parent(node_url, raftd):
-    kombu = pytest.importorskip("kombu", reason="requires pip install 'raftd[celery]'")
+    kombu = pytest.importorskip("kombu", reason="requires pip install '.[celery]'")
     with kombu.Connection(node_url) as connection:
         queue = connection.SimpleQueue(kombu.Queue("inherited", exclusive=True))
         connection.Producer().publish("a", routing_key="inherited")

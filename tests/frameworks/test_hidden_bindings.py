@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import pytest
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
 
 from kombu import Connection, Exchange, Queue  # noqa: E402
 

@@ -15,7 +15,7 @@ from uuid import uuid4
 
 import pytest
 
-kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
+kombu = pytest.importorskip("kombu", reason="requires kombu: pip install '.[celery]'")
 
 # These imports follow `importorskip`, because `raftd.kombu` requires kombu.
 from raftd.client import Client, OverQuota, Refused, TubeFull, Unreachable, internal  # noqa: E402

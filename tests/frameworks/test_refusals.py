@@ -24,7 +24,7 @@ def refuse_first_subscription(monkeypatch):
 
 
 def test_celery(node_url, monkeypatch, caplog):
-    kombu = pytest.importorskip("kombu", reason="requires Celery: pip install 'raftd[celery]'")
+    kombu = pytest.importorskip("kombu", reason="requires Celery: pip install '.[celery]'")
     monkeypatch.setattr("raftd.kombu.channel.celery_worker_created", created := threading.Event())
     monkeypatch.setattr("raftd.kombu.channel.REFUSED_RETRY_S", 0.01)
     created.set()
@@ -35,7 +35,7 @@ def test_celery(node_url, monkeypatch, caplog):
 
 
 def test_dramatiq(node_url):
-    dramatiq = pytest.importorskip("dramatiq", reason="requires pip install 'raftd[dramatiq]'")
+    dramatiq = pytest.importorskip("dramatiq", reason="requires pip install '.[dramatiq]'")
     from raftd.dramatiq import RaftdBroker
 
     consumer = RaftdBroker(node_url).consume("refused-actors")
@@ -45,7 +45,7 @@ def test_dramatiq(node_url):
 
 
 def test_taskiq(node_url, raftd, monkeypatch, caplog):
-    pytest.importorskip("taskiq", reason="requires Taskiq: pip install 'raftd[taskiq]'")
+    pytest.importorskip("taskiq", reason="requires Taskiq: pip install '.[taskiq]'")
     from raftd.taskiq import RaftdBroker
 
     async def receive():

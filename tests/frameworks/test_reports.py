@@ -20,9 +20,9 @@ from tests.frameworks.harness import CeleryWorker
 from tests.paths import ROOT
 from tests.released.versions import find_package
 
-celery = pytest.importorskip("celery", reason="requires pip install 'raftd[celery]'")
-dramatiq = pytest.importorskip("dramatiq", reason="requires pip install 'raftd[dramatiq]'")
-taskiq = pytest.importorskip("taskiq", reason="requires pip install 'raftd[taskiq]'")
+celery = pytest.importorskip("celery", reason="requires pip install '.[celery]'")
+dramatiq = pytest.importorskip("dramatiq", reason="requires pip install '.[dramatiq]'")
+taskiq = pytest.importorskip("taskiq", reason="requires pip install '.[taskiq]'")
 
 from taskiq.acks import AcknowledgeType  # noqa: E402
 from taskiq.api import run_receiver_task  # noqa: E402

@@ -126,7 +126,7 @@ def add_application(cluster, role, name):
 
 @pytest.mark.parametrize("role", APPLICATIONS)
 def test_application_works_and_is_isolated(cluster, tmp_path, role):
-    pytest.importorskip(role, reason=f"requires pip install 'raftd[{role}]'")
+    pytest.importorskip(role, reason=f"requires pip install '.[{role}]'")
     url, settings = add_application(cluster, role, name := f"{role}-shop")
     other_url, _ = add_application(cluster, role, f"{name}ping")
     arguments, program = APPLICATIONS[role]
@@ -151,7 +151,7 @@ def test_application_works_and_is_isolated(cluster, tmp_path, role):
 
 
 def test_celery_task_runs_again_after_its_process_and_its_worker_are_killed(cluster, tmp_path):
-    pytest.importorskip("celery", reason="requires pip install 'raftd[celery]'")
+    pytest.importorskip("celery", reason="requires pip install '.[celery]'")
     url, settings = add_application(cluster, "celery", "killed")
     (tmp_path / "store.py").write_text(settings + KILLED_TASK)
     (runs := tmp_path / "runs").touch()
@@ -179,7 +179,7 @@ def test_celery_task_runs_again_after_its_process_and_its_worker_are_killed(clus
 
 
 def test_celery_worker_starts_although_its_quota_is_exhausted(cluster, tmp_path):
-    pytest.importorskip("celery", reason="requires pip install 'raftd[celery]'")
+    pytest.importorskip("celery", reason="requires pip install '.[celery]'")
     from kombu import Connection
     from kombu.pidbox import Mailbox
 

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 import pytest
 
-pytest.importorskip("taskiq", reason="requires Taskiq: pip install 'raftd[taskiq]'")
+pytest.importorskip("taskiq", reason="requires Taskiq: pip install '.[taskiq]'")
 
 from taskiq import Context, SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware, TaskiqResult
 from taskiq.api import run_receiver_task

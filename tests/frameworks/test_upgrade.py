@@ -24,7 +24,7 @@ from tests.paths import ROOT
 from tests.released.versions import RELEASED, find_package
 
 for framework in backlog.CREATE:
-    pytest.importorskip(framework, reason=f"requires pip install 'raftd[{framework}]'")
+    pytest.importorskip(framework, reason=f"requires pip install '.[{framework}]'")
 
 pytestmark = pytest.mark.load
 

@@ -51,7 +51,7 @@ def test_import_fails_if_a_name_is_missing(integration, module, name):
 
 @pytest.mark.slow
 def test_kombu_works_without_celery():
-    pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
+    pytest.importorskip("kombu", reason="requires kombu: pip install '.[celery]'")
     process = run_python("import sys; sys.modules['celery'] = None; import raftd.kombu")
     assert process.returncode == 0, process.stderr
 
@@ -63,7 +63,7 @@ def test_kombu_works_without_celery():
     ids=["at the start", "with the first task"],
 )
 def test_celery_worker_runs_no_task_without_its_protection(tmp_path, missing):
-    pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+    pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
     with ExitStack() as stack:
         worker = CeleryWorker(tmp_path, stack)
         worker.send("task")

@@ -23,7 +23,7 @@ REQUESTS = 8
 UWSGI = "uwsgi_python{}{}".format(*sys.version_info)
 
 pytestmark = pytest.mark.load
-pytest.importorskip("celery", reason="requires pip install 'raftd[celery]'")
+pytest.importorskip("celery", reason="requires pip install '.[celery]'")
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from tests.frameworks.harness import kill, use_up_allowance
 from tests.frameworks.workflows import CREATE, WORKFLOWS
 
 for framework in CREATE:
-    pytest.importorskip(framework, reason=f"requires pip install 'raftd[{framework}]'")
+    pytest.importorskip(framework, reason=f"requires pip install '.[{framework}]'")
 
 pytestmark = pytest.mark.load
 

@@ -39,7 +39,7 @@ CRASH = """    import os, time
 
 
 def save_application(terminal, framework, body):
-    pytest.importorskip(framework, reason=f"requires pip install 'raftd[{framework}]'")
+    pytest.importorskip(framework, reason=f"requires pip install '.[{framework}]'")
     text = fill_in(find_file(framework, "shop.py"), {BODY: body})
     url = terminal.environment["RAFTD_URL"]
     terminal.write("shop.py", text.replace('"raftd://127.0.0.1:11301"', repr(url)))
@@ -104,7 +104,7 @@ def test_task_that_kills_its_worker_is_set_aside_with_its_neighbor(terminal, que
 @pytest.fixture
 def django_project(terminal):
     """Create a project with the files and the policy of the Django guide."""
-    pytest.importorskip("django", reason="requires pip install 'raftd[django]'")
+    pytest.importorskip("django", reason="requires pip install '.[django]'")
     terminal.run("django-admin startproject shop .")
     settings = terminal.read("shop/settings.py") + find_file("django", "settings.py")
     tasks = find_file("django", "tasks.py")

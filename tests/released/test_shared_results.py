@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
 
 from raftd.client import Client
 from raftd.schema.levels import FEATURE_LEVEL

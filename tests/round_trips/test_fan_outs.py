@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
-pytest.importorskip("dramatiq", reason="requires Dramatiq: pip install 'raftd[dramatiq]'")
+celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
+pytest.importorskip("dramatiq", reason="requires Dramatiq: pip install '.[dramatiq]'")
 
 from kombu import pools  # noqa: E402
 

@@ -34,7 +34,7 @@ def echo(value):
 
 
 def test_celery(world, client):
-    celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
+    celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
     from celery.app.trace import trace_task
 
     def run(operation):
@@ -73,7 +73,7 @@ def test_celery(world, client):
 
 def test_dramatiq(world, client):
     dramatiq = pytest.importorskip(
-        "dramatiq", reason="requires Dramatiq: pip install 'raftd[dramatiq]'"
+        "dramatiq", reason="requires Dramatiq: pip install '.[dramatiq]'"
     )
     from dramatiq.middleware import Pipelines
     from dramatiq.results import Results
@@ -108,7 +108,7 @@ def test_dramatiq(world, client):
 @pytest.fixture
 def taskiq(world, monkeypatch):
     """Raftd's module for Taskiq, with simulated clients."""
-    pytest.importorskip("taskiq", reason="requires Taskiq: pip install 'raftd[taskiq]'")
+    pytest.importorskip("taskiq", reason="requires Taskiq: pip install '.[taskiq]'")
     from raftd import taskiq
 
     monkeypatch.setattr(taskiq, "AsyncClient", partial(SimAsyncClient, world))

@@ -9,7 +9,7 @@ import pytest
 
 from tests.work.django_project import WORKER, DjangoProject
 
-pytest.importorskip("django", reason="requires pip install 'raftd[django]'")
+pytest.importorskip("django", reason="requires pip install '.[django]'")
 
 pytestmark = pytest.mark.load
 

@@ -59,7 +59,7 @@ def run(workers, queue, at_import="", in_handler="None"):
 )
 def test_configuration_does_not_disable_the_log(code, queue, workers):
     if "configure_django()" in code.values():
-        pytest.importorskip("django", reason="requires pip install 'raftd[django]'")
+        pytest.importorskip("django", reason="requires pip install '.[django]'")
     log = run(workers, queue, **code)
     for text in ("ValueError: it broke", "dead after attempt 1", "message of the client"):
         assert log.count(text) == 1

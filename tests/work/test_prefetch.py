@@ -189,7 +189,7 @@ def test_new_limit_ends_the_prefetching(function, queue, workers):
 
 
 def test_django_worker_prefetches(queue, workers):
-    pytest.importorskip("django", reason="requires pip install 'raftd[django]'")
+    pytest.importorskip("django", reason="requires pip install '.[django]'")
     project = DjangoProject(workers.directory, workers.url, workers.tube)
     project.enqueue(*["time.sleep(0.001)"] * 2_000)  # short tasks
     with subprocess.Popen(WORKER, stderr=subprocess.DEVNULL, **project.popen) as worker:

@@ -119,7 +119,7 @@ _rounds_option = partial(click.option, "--rounds", type=click.IntRange(1, 100))
 @click.option(
     "--plot",
     type=_FILE,
-    help="SVG file to plot the rates to; requires `pip install 'raftd[plot]'`.",
+    help="SVG file to plot the rates to; requires matplotlib.",
 )
 @_DATA
 @click.pass_context
@@ -231,7 +231,7 @@ def bench_capacity(
 @click.option(
     "--plot",
     type=_FILE,
-    help="SVG file to plot the times to; requires `pip install 'raftd[plot]'`.",
+    help="SVG file to plot the times to; requires matplotlib.",
 )
 def bench_evaluation(
     nodes: tuple[int, ...], messages: tuple[int, ...], data: Path | None, plot: Path | None

@@ -206,7 +206,7 @@ def pyplot() -> Any:
         matplotlib.use("svg")
         from matplotlib import pyplot
     except ImportError:
-        raise LocalError("--plot requires matplotlib: pip install 'raftd[plot]'") from None
+        raise LocalError("--plot requires matplotlib: pip install matplotlib") from None
     return pyplot
 
 

@@ -10,7 +10,7 @@ from raftd.client import Client, Unreachable
 from tests.backups.harness import invoke
 from tests.processes.skewed_cluster import SkewedCluster
 
-kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
+kombu = pytest.importorskip("kombu", reason="requires kombu: pip install '.[celery]'")
 
 #: Less than the time by which the clock of a skewed node is ahead.
 PERIOD_S = 60
