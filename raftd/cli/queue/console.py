@@ -154,17 +154,20 @@ def run_piped(addresses: list[HostPort], tls: TlsFiles | None, commands: BinaryI
                 continue
             body = read_body(words, commands)
             client.send(put_command(words, body), body)
-        if not client.wait():
-            raise NotConnected(
-                f"{format_address(*client.address)} closed the connection before all replies "
-                "arrived. Check that this is a line listener, and whether it requires TLS or a "
-                "different certificate"
-            )
+        is_complete = client.wait()
+    except NotConnected:
+        is_complete = False
     except CommandRefused:
         client.wait()
         raise
     finally:
         client.close()
+    if not is_complete:
+        raise NotConnected(
+            f"{format_address(*client.address)} closed the connection before all replies arrived. "
+            "Check that this is a line listener, and whether it requires TLS or a different "
+            "certificate"
+        )
 
 
 def _print_reply(reply: bytes) -> None:

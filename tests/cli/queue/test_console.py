@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.cli.queue.console import find_line_listeners, format_help, readable
-from raftd.cli.queue.console_connection import LineClient
+from raftd.cli.queue.console import find_line_listeners, format_help, readable, run_piped
+from raftd.cli.queue.console_connection import LineClient, NotConnected
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
@@ -167,6 +167,19 @@ def test_closed_output_ends_the_console(cluster):
     )
     assert result.stdout.startswith(b"OK ")
     assert (result.returncode, result.stderr) == (128 + 13, b"")
+
+
+def test_pipe_reports_a_connection_that_is_lost_between_commands():
+    class Commands:
+        def readline(self, limit):
+            with server.accept()[0] as connection:
+                connection.shutdown(socket.SHUT_WR)
+                assert connection.recv(1) == b""  # the console has noticed the end
+            return b"stats\n"
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with pytest.raises(NotConnected, match="closed the connection before all replies arrived"):
+            run_piped([server.getsockname()], None, Commands())
 
 
 def test_closed_output_ends_a_send_in_progress():
