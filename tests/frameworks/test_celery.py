@@ -249,16 +249,20 @@ def test_killed_worker_and_leader_lose_no_tasks(celery, queue):
     second = celery.start_worker("second")
     values = list(range(CHORD_SIZE))
     texts = [f"echo-{value}" for value in values]
+    # The last member waits for both kills. Otherwise, the killed worker could run the callback.
+    killed = celery.directory / "killed"
+    members = [*map(celery.tasks.echo.s, values), celery.tasks.wait_for_file.s(str(killed))]
     queue.pause("celery")
-    result = chord(map(celery.tasks.echo.s, values), celery.tasks.collect.s()).delay()
+    result = chord(members, celery.tasks.collect.s()).delay()
     queue.resume("celery")
     celery.wait_for(texts[: CHORD_SIZE // 6])
     connected = count_connected()
     os.killpg(second.pid, signal.SIGKILL)
     wait_for(lambda: count_connected() < connected, WAIT_S, "the loss of the worker")
     celery.cluster.kill(celery.cluster.leader())
+    killed.touch()
     celery.tasks.record.delay("without-leader")
-    assert result.get(timeout=WAIT_S + CHORD_SIZE) == values
+    assert result.get(timeout=WAIT_S + CHORD_SIZE) == [*values, None]
     wait_for(lambda: not (stats := queue.stats("celery")).ready + stats.reserved, WAIT_S)
     _, repeated = celery.wait_for([*texts, "without-leader", "collected"])
     assert len(repeated) <= 1
