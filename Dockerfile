@@ -13,7 +13,8 @@ FROM runtime AS build
 # Optional packages for workers that use this image, such as `celery`.
 ARG EXTRAS=
 WORKDIR /src
-COPY setup.py pyproject.toml README.md LICENSE ./
+ENV PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt
+COPY setup.py pyproject.toml constraints.txt README.md LICENSE ./
 COPY conf conf
 COPY docs docs
 COPY raftd raftd
