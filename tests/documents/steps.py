@@ -11,6 +11,7 @@ from tests.documents.shell import Step
 _NODE = Step(before="start_node")
 _OPERATOR = Step(before="start_node; raftd init operator --out token; export RAFTD_TOKEN=$(<token)")
 _INSTALL = Step(skip="it needs a package index; .ci/run installs raftd and its extras")
+_QUICK_START = Step(skip="it needs a package index; tests/documents/quick_start.py runs it")
 _TESTS = Step(skip="it runs tests or checks, which .ci/run runs")
 _SERVER = Step(skip="it needs a server with SSH and systemd; tests/deployment checks the units")
 _DOCKER = Step(skip="it needs Docker; .ci/image builds and runs the image with buildah")
@@ -29,13 +30,12 @@ _PATIENT_STATUS = "raftd status --timeout 15"
 
 STEPS: dict[str, dict[str, Step]] = {
     "README.md": {
-        "pip install . && raftd serve": Step(
-            replace={"pip install . && ": ""}, until="is_ready localhost:11303"
-        ),
+        "python3 -m venv": _QUICK_START,
+        ". .venv": _QUICK_START,
+        "raftd put": _NODE,
         "raftd work": Step(
             before="save_blocks <README.md", until="grep --quiet 'job 1 in tube mail' $OUTPUT"
         ),
-        "pip install": _INSTALL,
     },
     "CONTRIBUTING.md": {
         "python3 -m venv": _INSTALL,
@@ -257,7 +257,7 @@ STEPS: dict[str, dict[str, Step]] = {
         "pytest": Step(
             before="export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"
         ),
-        "pip install": _INSTALL,
+        "python3 -m venv": _INSTALL,
         "raftd serve 2>": Step(
             before="save_files tutorial", after="retry is_ready localhost:11303"
         ),
