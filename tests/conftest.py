@@ -1,9 +1,9 @@
 """Configuration of all tests.
 
-Tests that start nodes, run seeds or try many random inputs are marked as slow, so that
-`pytest -m "not slow and not load"` takes less than a minute. Nodes always run the code of this
-checkout. Property tests use the same examples in each run; `--hypothesis-profile=search` tries many
-new examples.
+Without a path, `-k` or `-m`, pytest runs the *short suite*, which omits the extended tests. Tests
+that start nodes, run seeds or try many random inputs are also marked as slow. Nodes always run the
+code of this checkout. Property tests use the same examples in each run;
+`--hypothesis-profile=search` tries many new examples.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from hypothesis import settings
 from raftd.common import passwords
 from raftd.testing.local_cluster import LocalNode
 from tests import forks
+from tests.processors import count_processors
 
 _ROOT = Path(__file__).parent
 _SLOW = (
@@ -32,6 +33,21 @@ _SLOW = (
     *("cli/test_commands.py", "cli/offline/test_data_directories.py"),
     *("cli/queue/test_console.py", "cli/queue/test_jobs.py", "cli/jobs"),
 )
+#: Directories and modules whose tests are all extended. The short suite does not even import them.
+_EXTENDED = (
+    *("absences", "browser", "conformance", "endings", "languages", "processes", "recipes"),
+    *("decoders", "system", "deployment/test_chart.py", "moving/test_beanstalkd.py"),
+    *("test_architecture.py", "test_private_names.py"),
+    *("cli/queue/test_large_input.py", "cli/test_commands.py", "pki/test_revocations.py"),
+    *(f"client/test_{name}.py" for name in ("imports", "interruptions", "other_systems")),
+    *(f"client/drivers/test_{name}.py" for name in ("blocked_loops", "event_loops", "thread")),
+    *(f"frameworks/test_{name}.py" for name in ("celery_limits", "endings", "events", "fan_outs")),
+    *(f"frameworks/test_{name}.py" for name in ("faults", "hidden_bindings", "celery_backend")),
+    *(f"work/test_{name}.py" for name in ("blocking", "command_processes", "endings", "leftovers")),
+    *(f"work/test_{name}.py" for name in ("limits", "log", "supervisor")),
+)
+#: Each worker imports all tests, so more workers would only need more memory.
+_MAX_WORKERS = 8
 #: Only the fast tests run on the newest Python, which Django 6 requires.
 _FAST = ("frameworks/test_django.py",)
 #: Load tests that measure the processes of nodes. A fork shares the memory of its parent.
@@ -59,9 +75,35 @@ settings.register_profile("search", deadline=None, max_examples=3_000)
 settings.load_profile("same")
 
 
+def _is_listed(path: Path, paths: tuple[str, ...]) -> bool:
+    path = path.relative_to(_ROOT)
+    return bool({*path.parts[:1], str(path)} & set(paths))
+
+
+@cache
+def _list_markers(path: Path) -> list[str]:
+    """Return the markers of all tests in a module."""
+    is_random = _is_listed(path, _RANDOM)
+    markers = {
+        "extended": _is_listed(path, _EXTENDED),
+        "processes": _is_listed(path, ("processes",)),
+        "random": is_random,
+        "slow": is_random or (_is_listed(path, _SLOW) and not _is_listed(path, _FAST)),
+    }
+    return [name for name, applies in markers.items() if applies]
+
+
+def _is_short_suite(config: pytest.Config) -> bool:
+    arguments = config.invocation_params.args
+    has_filter = any(str(argument).startswith(("-k", "-m")) for argument in arguments)
+    return config.args_source is not pytest.Config.ArgsSource.ARGS and not has_filter
+
+
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep the data of nodes in memory, so that tests do not wait for fsync. Load tests use the
-    disk."""
+    """Select the short suite, and keep the data of nodes in memory, so that tests do not wait for
+    fsync. Load tests use the disk."""
+    if _is_short_suite(config):
+        config.option.markexpr += " and not extended"
     if (
         "not load" in config.option.markexpr
         and os.access(_MEMORY, os.W_OK)
@@ -71,26 +113,24 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Return twice the number of processors, as tests often wait for nodes.
+    """Return one more than the number of processors, as tests often wait for nodes.
 
     Each worker starts with a contiguous part of the tests, so that most modules start their nodes
     only once, and later takes tests from other workers.
     """
     if config.option.dist == "no":
         config.option.dist = "worksteal"
-    return 2 * (os.cpu_count() or 1)
+    return min(count_processors() + 1, _MAX_WORKERS)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    return (_is_short_suite(config) and _is_listed(collection_path, _EXTENDED)) or None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        path = item.path.relative_to(_ROOT)
-        if path.parts[0] == "processes":
-            item.add_marker(pytest.mark.processes)
-        is_random = path.parts[0] in _RANDOM or str(path) in _RANDOM
-        if is_random:
-            item.add_marker(pytest.mark.random)
-        if is_random or (str(path) not in _FAST and {path.parts[0], str(path)} & set(_SLOW)):
-            item.add_marker(pytest.mark.slow)
+        for marker in _list_markers(item.path):
+            item.add_marker(marker)
 
 
 def pytest_collection(session: pytest.Session) -> None:

@@ -37,6 +37,7 @@ def test_encrypted_file_can_be_read(tmp_path, size):
     assert size < 16 or data[:1_000] not in (tmp_path / "b").read_bytes()
 
 
+@pytest.mark.extended
 @settings(max_examples=50)
 @given(st.data())
 def test_any_part_of_an_encrypted_file_can_be_read(tmp_path_factory, data):

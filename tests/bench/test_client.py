@@ -15,6 +15,7 @@ from tests.cli.harness import run
 from tests.client.harness import url
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_counts_match_the_operations_of_the_node(tmp_path):
     with LocalCluster(tmp_path, 1) as cluster, Client(url(cluster)) as queue:

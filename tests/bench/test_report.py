@@ -124,6 +124,7 @@ def test_json_file_has_all_results(tmp_path):
         report.write_json(measured(), {}, 0.0002, tmp_path / "missing" / "figures.json")
 
 
+@pytest.mark.extended
 def test_plot(tmp_path):
     pytest.importorskip("matplotlib", reason="matplotlib, of the extra `plot`, is not installed")
     report.plot(measured(), tmp_path / "rates.svg")

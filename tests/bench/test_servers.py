@@ -181,6 +181,7 @@ def test_clients_connect_to_the_selected_nodes(to, nodes, expected):
     assert spec.addresses == list(expected)
 
 
+@pytest.mark.extended
 def test_raftd_supports_every_workload(tmp_path):
     with RaftdServer(tmp_path, 1) as server:
         before = server.counts()
@@ -233,6 +234,7 @@ def test_production_has_a_user_a_policy_and_workers(tmp_path):
         assert measurement.measure(server, Row("put", 2, 8, 20), options).operations
 
 
+@pytest.mark.extended
 def test_open_loop_keeps_its_rate(tmp_path):
     with RaftdServer(tmp_path, 1) as server:
         result = run_load(server, "put", rate=200.0, in_flight=1, warm_up_s=0.0, seconds=1.0)

@@ -51,6 +51,7 @@ def test_behavior_at_the_limits_is_one_short_table():
 FIRST_LEVEL_WITH_COMMAND = 8
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("level", RELEASED)
 def test_names_of_released_versions_are_accepted(level, tmp_path):
     source, names = extract_source(level, tmp_path, "raftd", "docs", "conf", "README.md"), set()

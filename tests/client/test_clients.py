@@ -95,6 +95,7 @@ def test_put_reserve_delete(queue, tube):
         job.delete()
 
 
+@pytest.mark.extended
 def test_reserve_timeout_does_not_raise(queue, tube):
     began = time.monotonic()
     assert queue.reserve(tube, timeout=0) is None
@@ -121,6 +122,7 @@ def test_put_many_names_its_limit_and_the_remedy(queue, tube):
     assert queue.stats(tube) is None
 
 
+@pytest.mark.extended
 def test_reserve_a_thousand_jobs(queue, tube):
     ids = queue.put_many(tube, ["x"] * 1_000)
     jobs = queue.reserve_many(tube, count=1_000, timeout=0)
@@ -140,6 +142,7 @@ def test_unique_key_for_less_than_a_millisecond_expires(queue, tube):
     wait_for(lambda: queue.put_unique(tube, "b", "key")[0] != first, 10, "the key to expire")
 
 
+@pytest.mark.extended
 def test_size_limit_of_reserve_many(queue, tube):
     for _ in range(3):
         queue.put_many(tube, [bytes(9_000)] * 100)
@@ -374,6 +377,7 @@ def test_replay_of_dead_jobs(queue, tube):
     queue.set_policy(tube, None)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("state", ["ready", "delayed", "buried"])
 def test_all_jobs_in_one_state_are_deleted(queue, tube, state):
     queue.put_many(tube, ["ready"] * 3)
@@ -392,6 +396,7 @@ def test_all_jobs_in_one_state_are_deleted(queue, tube, state):
         queue.clear(tube, "reserved")
 
 
+@pytest.mark.extended
 def test_schedule(queue, tube):
     version = queue.set_schedule(
         tube, {"tube": tube, "body": "tick", "every_s": 0.2, "priority": 5}
@@ -504,6 +509,7 @@ def test_error_of_an_invalid_policy_names_the_field(cluster, tube, policy, wrong
         assert queue.policy(f"{tube}.other") is None
 
 
+@pytest.mark.extended
 def test_prefetch_limits_reserved_jobs(queue, tube):
     ids = queue.put_many(tube, [b"%d" % number for number in range(40)])
     seen = []
@@ -541,6 +547,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.extended
 def test_killed_worker_fails_only_running_jobs(cluster, tube):
     with Client(url(cluster), timeout=20) as queue:
         ids = [queue.put_many(f"{tube}.{face}", ["a"] * 4) for face in VARIANTS]
@@ -557,6 +564,7 @@ def test_killed_worker_fails_only_running_jobs(cluster, tube):
             assert [queue.peek(id).attempts for id in tube_ids] == [1, 1, 0, 0], face
 
 
+@pytest.mark.extended
 def test_jobs_are_touched_automatically(cluster, tube):
     """Clients of other queues send no heartbeat while a worker is busy."""
     with ExitStack() as stack:
@@ -629,6 +637,7 @@ def test_lost_reservation(make, cluster, queue, tube):
     assert queue.peek(id) is None
 
 
+@pytest.mark.extended
 def test_unreachable_cluster(make):
     """Clients of other queues wait forever if the server is not reachable."""
     with closing(make("raftd://127.0.0.1:1", timeout=0.4)) as queue:
@@ -642,6 +651,7 @@ def test_unreachable_cluster(make):
         queue.put("t", "a")
 
 
+@pytest.mark.extended
 def test_other_cluster_is_rejected(cluster):
     def put(make: Any) -> None:
         with (
@@ -701,6 +711,7 @@ def test_failover(make, three):
         assert getattr(queue, "inner", queue).core.resumed >= 1
 
 
+@pytest.mark.extended
 def test_outcome_of_puts_without_a_majority(make, three):
     with closing(make(url(three, 1), timeout=1)) as queue:
         retry_until_reply(lambda: queue.put("mail", "a"))
@@ -716,6 +727,7 @@ def test_outcome_of_puts_without_a_majority(make, three):
         assert retry_until_reply(lambda: queue.put("mail", "d")) > 0
 
 
+@pytest.mark.extended
 def test_close_counts_no_failed_attempt_for_jobs_in_flight(make, cluster, queue, tube):
     """Jobs that arrived while the client was closing counted a failed attempt."""
     ids = queue.put_many(tube, [b"%d" % number for number in range(20)])
@@ -778,6 +790,7 @@ def test_invalid_request_does_not_affect_other_calls(queue, tube):
     assert queue.put(tube, "b") > job.id
 
 
+@pytest.mark.extended
 def test_finishing_a_job_can_be_repeated_after_an_unknown_outcome(make, three, tube):
     with closing(make(url(three, 1), timeout=1)) as queue:
         # The timeout is short and the node may have just started.
@@ -796,6 +809,7 @@ def test_finishing_a_job_can_be_repeated_after_an_unknown_outcome(make, three, t
         assert retry_until_reply(lambda: queue.peek(id)) is None
 
 
+@pytest.mark.extended
 def test_on_lost_after_the_reservation_has_expired(make, cluster, queue, tube):
     queue.put(tube, "a", ttr=1)
     job = queue.reserve(tube, timeout=5)

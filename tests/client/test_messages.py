@@ -38,6 +38,7 @@ def set_schedule(kind, fields):
     return schedules.set_schedule("nightly", kind(**{"tube": "mail"} | timing | fields), None)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_mapping", [True, False], ids=["mapping", "instance"])
 @pytest.mark.parametrize(
     ("document", "create_call"),

@@ -52,6 +52,7 @@ def test_key_of_a_job_is_its_id_and_token(name):
     assert getattr(raftd.client, name)(Mock(), reservation).key == (3, 7)
 
 
+@pytest.mark.extended
 def test_all_class_attributes_of_level_6_exist():
     command = [sys.executable, "-c", LIST_ATTRIBUTES]
     names = subprocess.check_output(command, cwd=find_package(6), text=True).split()

@@ -176,6 +176,7 @@ def test_step_without_room_is_postponed_unless_it_is_repeated(queue, tube, full,
     assert {(job.state, job.attempts) for job in map(queue.peek, ids)} == {("delayed", 0)}
 
 
+@pytest.mark.extended
 def test_step_waits_for_room(queue, cluster, tube, full):
     queue.put(tube, "first")
     job = queue.reserve(tube)
@@ -186,6 +187,7 @@ def test_step_waits_for_room(queue, cluster, tube, full):
         timer.join()
 
 
+@pytest.mark.extended
 def test_step_does_not_wait_for_its_own_worker_or_beyond_its_time_limit(queue, tube, full):
     queue.put(tube, "served", priority=0)
     queue.put(tube, "limited", time_limit=4)

@@ -90,6 +90,7 @@ async def test_job_put_on_one_node_is_reserved_on_another(tmp_path, count):
             await service.stopService()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("close_command", [b"", b"quit\r\n"])
 @pytest_twisted.ensureDeferred
 async def test_client_that_reads_no_replies_is_disconnected(tmp_path, close_command):
@@ -115,6 +116,7 @@ async def test_client_that_reads_no_replies_is_disconnected(tmp_path, close_comm
         await service.stopService()
 
 
+@pytest.mark.extended
 @pytest_twisted.ensureDeferred
 async def test_client_that_reads_slowly_stays_connected(tmp_path):
     (service,) = services(tmp_path, 1, Limits(no_progress_s=1.0))
@@ -149,6 +151,7 @@ async def until(condition, timeout_s: float = 10.0) -> bool:
     return bool(condition())
 
 
+@pytest.mark.extended
 @pytest_twisted.ensureDeferred
 async def test_log_has_reasons_for_missing_connections(tmp_path):
     _, service, _ = services(tmp_path, 3)
@@ -166,6 +169,7 @@ async def test_log_has_reasons_for_missing_connections(tmp_path):
         await service.stopService()
 
 
+@pytest.mark.extended
 @pytest_twisted.ensureDeferred
 async def test_node_stops_in_time_if_peer_does_not_read(tmp_path):
     first, second, _ = services(tmp_path, 3)
@@ -249,6 +253,7 @@ reactor.run()
 """
 
 
+@pytest.mark.extended
 def test_timers_do_not_depend_on_wall_clock(tmp_path):
     """The default clock of Twisted is the wall clock: if it were set back by an hour, all timers
     would stop for an hour."""
@@ -270,6 +275,7 @@ def test_timers_do_not_depend_on_wall_clock(tmp_path):
     ], done.stderr
 
 
+@pytest.mark.extended
 @pytest_twisted.ensureDeferred
 async def test_paused_client_receives_large_jobs_completely(tmp_path):
     (service,) = services(tmp_path, 1)
@@ -307,6 +313,7 @@ def test_joint_configuration_requires_majority_of_old_and_new_voters():
 NAMED_NODES = {1: {"host": "127.0.0.1", "peer": 1}, 2: {"host": "Node.Example", "peer": 1}}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "host"),
     [
@@ -326,6 +333,7 @@ def test_browsers_can_use_configured_host_names(tmp_path, name, host):
     assert has_unknown_host("GET", {**headers, "Host": "["}.get, names)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["*.example", "a b", "http://", "a:b"])
 def test_invalid_host_name_prevents_start(tmp_path, name):
     values = {"cluster": "t", "data": str(tmp_path), "nodes": NAMED_NODES, "http_names": [name]}

@@ -96,6 +96,7 @@ def test_compose_file_creates_certificates_before_it_starts_nodes():
     )
 
 
+@pytest.mark.extended
 def test_first_process_of_a_container_stops_while_it_starts(tmp_path):
     isolated = ["unshare", "--map-root-user", "--pid", "--kill-child"]
     if not shutil.which("unshare") or subprocess.run([*isolated, "true"]).returncode:

@@ -26,6 +26,7 @@ def analyze(*arguments):
     return subprocess.run(["systemd-analyze", *arguments], capture_output=True, text=True)
 
 
+@pytest.mark.extended
 @needs_systemd
 def test_units_are_valid(tmp_path):
     for name in (*SERVICES, "raftd-backup.timer"):
@@ -35,6 +36,7 @@ def test_units_are_valid(tmp_path):
     assert (result.returncode, result.stderr) == (0, "")
 
 
+@pytest.mark.extended
 @needs_systemd
 @pytest.mark.parametrize("name", SERVICES)
 def test_services_have_an_exposure_of_at_most_two(name):

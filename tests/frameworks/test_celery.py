@@ -151,6 +151,7 @@ def test_inspect_lists_the_delayed_tasks_of_the_queue(celery, queue):
         queue.clear("celery", "delayed")
 
 
+@pytest.mark.extended
 def test_task_that_kills_its_process_becomes_a_dead_letter(celery, queue):
     queue.set_policy("celery", {"max_attempts": 1, "dead_letter": "celery.dead"})
     celery.tasks.kill_worker.delay()

@@ -410,6 +410,7 @@ def test_missing_result_reports_how_its_job_has_ended(tasks, raftd):
             result.refresh()
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(api.IS_BUILT_IN, reason="Django 6 does not need django-tasks")
 def test_exception_can_have_the_name_that_it_has_in_django(monkeypatch):
     monkeypatch.delattr("django_tasks.exceptions.InvalidTaskError", raising=False)

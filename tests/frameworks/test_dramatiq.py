@@ -147,6 +147,7 @@ def test_message_with_a_negative_delay_is_ready(broker, raftd):
     assert raftd.stats("overdue").ready == 1
 
 
+@pytest.mark.extended
 def test_worker_can_consume_many_queues(broker, worker):
     names, done = {f"queue-{number}" for number in range(40)}, set()
 
@@ -479,6 +480,7 @@ def test_message_that_has_used_its_quota_waits_for_it(node_url, monkeypatch, use
     assert not replies
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("max_retries", [0, 1])
 def test_actor_whose_send_lacks_room_is_postponed_after_its_last_retry(
     broker, worker, raftd, monkeypatch, max_retries

@@ -183,6 +183,7 @@ def test_busy_consumer_watches_its_queues_until_they_are_cancelled(node_url, raf
         assert count_consumers() == [0, 0, 0]
 
 
+@pytest.mark.extended
 def test_prefetch_count_includes_the_messages_of_earlier_queues(connection, raftd):
     first, second = (kombu.Queue(f"q{uuid4()}") for _ in range(2))
     for queue in (first, first, second, second):
@@ -278,12 +279,14 @@ def test_cluster_without_headers_accepts_a_task_with_headers(connection, raftd):
     assert raftd.peek_next("old").headers == {}
 
 
+@pytest.mark.extended
 def test_celery_finds_the_transport_without_an_import():
     """`celery migrate` does not load the application."""
     code = "import celery.app.base, kombu; kombu.Connection('raftd://127.0.0.1').transport"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "key", "received"),
     [("direct", "a.b", ["a.b"]), ("topic", "a.*", ["a.b"]), ("fanout", "", ["a.b", "c"])],
@@ -480,6 +483,7 @@ def test_deleted_queue_receives_nothing_from_a_process_that_declared_it(
     assert {tube for tube in declared if tube.split(";")[-1] == "deleted"} == set()
 
 
+@pytest.mark.extended
 def test_queues_of_a_failed_process_are_removed(node_url, raftd):
     exchange = kombu.Exchange("orphans", "fanout")
     queues = [

@@ -70,6 +70,7 @@ def test_time_limit_of_the_tube_starts_with_the_task(node_url, raftd):
     asyncio.run(run())
 
 
+@pytest.mark.extended
 def test_acknowledgement_waits_longer_than_the_timeout_of_the_client(tmp_path):
     async def run(cluster):
         broker = RaftdBroker(url(cluster))

@@ -24,11 +24,13 @@ def run_python(code):
 
 
 def test_oldest_tested_versions_are_the_oldest_allowed_versions():
-    allowed = dict(re.findall(r'"(\w+)>=([\d.]+)"', (ROOT / "setup.py").read_text().lower()))
+    project = (ROOT / "pyproject.toml").read_text().lower()
+    allowed = dict(re.findall(r'"(\w+)>=([\d.]+)"', project))
     for package, (oldest, _) in TESTED_VERSIONS.items():
         assert allowed[package] == oldest
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("integration", "module", "name"),
@@ -49,6 +51,7 @@ def test_import_fails_if_a_name_is_missing(integration, module, name):
     assert describe_versions(package) in message
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_kombu_works_without_celery():
     pytest.importorskip("kombu", reason="requires kombu: pip install '.[celery]'")

@@ -790,6 +790,7 @@ def run_workflows(seed):
     life.check_state()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(8))
 def test_groups_parents_and_successors_match_the_model(seed):
     run_workflows(seed)
@@ -905,6 +906,6 @@ QueueLife.TestCase.settings = SmallBudget.TestCase.settings = settings(
     max_examples=LIVES, stateful_step_count=40
 )
 TestQueueLife = QueueLife.TestCase
-TestSmallBudget = SmallBudget.TestCase
-TestPolicyLife = PolicyLife.TestCase
-TestSmallBudgetOfPolicies = SmallBudgetOfPolicies.TestCase
+TestSmallBudget = pytest.mark.extended(SmallBudget.TestCase)
+TestPolicyLife = pytest.mark.extended(PolicyLife.TestCase)
+TestSmallBudgetOfPolicies = pytest.mark.extended(SmallBudgetOfPolicies.TestCase)

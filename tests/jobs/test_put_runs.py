@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest import mock
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -82,6 +83,7 @@ def replies_by_session(replies, runs=()):
     return found
 
 
+@pytest.mark.extended
 @settings(max_examples=150, deadline=None)
 @given(st.booleans(), st.lists(STEPS, max_size=6))
 def test_runs_give_the_same_replies_events_and_state_as_single_puts(has_users, steps):

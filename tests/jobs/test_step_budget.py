@@ -111,6 +111,7 @@ def watching(queue: Measured, sessions: int, tubes: int, waiting: bool) -> None:
             queue.do(c.Reserve(session, None))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("waiting", [False, True])
 def test_a_gateway_with_many_sessions_is_closed_by_several_entries(waiting):
     queue = Measured()
@@ -200,6 +201,7 @@ def restored(queue: Queue) -> StateMachine:
     return machine
 
 
+@pytest.mark.extended
 def test_remaining_tubes_are_dispatched_in_order_after_a_restore():
     queue = Measured()
     count = 2_000
@@ -218,6 +220,7 @@ def test_remaining_tubes_are_dispatched_in_order_after_a_restore():
     assert slices > 1
 
 
+@pytest.mark.extended
 def test_many_jobs_for_sessions_with_long_watch_lists():
     queue = Measured()
     watching(queue, sessions=120, tubes=MAX_WATCHED_TUBES - 1, waiting=True)
@@ -241,6 +244,7 @@ def test_many_reservations_are_released_by_several_entries():
     assert queue.is_bounded()
 
 
+@pytest.mark.extended
 def test_remaining_work_is_restored_from_a_snapshot():
     """A node that is restored in between does the same work in each entry."""
     queue = Measured()
@@ -269,6 +273,7 @@ def test_remaining_work_is_restored_from_a_snapshot():
     assert seq > 2
 
 
+@pytest.mark.extended
 def test_removing_paused_tubes_costs_steps():
     """Closing a session that watches paused tubes is expensive, since each has a timer."""
     queue = Measured()

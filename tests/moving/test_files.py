@@ -70,6 +70,7 @@ def describe(queue):
     return tubes, times
 
 
+@pytest.mark.extended
 @settings(
     max_examples=settings().max_examples // 3,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
@@ -195,6 +196,7 @@ def test_a_long_line_is_reported_with_its_number(raftd, monkeypatch):
     assert "line 2 is too long: the maximum is 100 bytes" in raftd("import jobs.jsonl", 1).stderr
 
 
+@pytest.mark.extended
 def test_the_largest_job_fits_in_a_line_even_if_its_text_needs_escapes():
     body = b'"' * MAX_JOB_BYTES_CEILING
     line = encode_line(JobLine("mail", base64=body))

@@ -40,6 +40,7 @@ def test_size_includes_the_data_of_the_command(command):
     assert size_of(command) > 4_000
 
 
+@pytest.mark.extended
 def test_unique_jobs_that_exceed_a_frame_are_split_into_batches():
     count = MAX_FRAME_BYTES // len(JOB.body) + 10
     assert put_unique_jobs(started(), count) == [r.InsertedMany] * count

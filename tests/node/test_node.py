@@ -1006,6 +1006,7 @@ def test_batch_does_not_exceed_step_budget(ask, monkeypatch):
     assert 0 < max(asked) <= COSTS.commands
 
 
+@pytest.mark.extended
 def test_many_clients_that_stop_waiting_do_not_create_expensive_entry():
     """Each reserve waits on a thousand tubes, so the touch that ends the wait is expensive."""
     cluster = started()

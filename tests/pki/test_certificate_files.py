@@ -72,6 +72,7 @@ def test_reload_keeps_a_working_certificate(tmp_path, ca, fault):
     assert sum("still using the old ones" in event["log_format"] for event in events) == 1
 
 
+@pytest.mark.extended
 def test_rejected_certificate_is_loaded_when_it_becomes_valid(tmp_path, ca):
     certificates = load(tmp_path)
     before = certificates.client_context()

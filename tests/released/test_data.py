@@ -267,6 +267,14 @@ def test_comparison_reports_a_missing_field_of_the_client_protocol():
     assert list(differences(old, new, EXCLUDED)) == [".field 1 is missing"]
 
 
+@pytest.mark.parametrize(
+    "version",
+    [
+        pytest.param(level, marks=() if level == max(RELEASED) else pytest.mark.extended)
+        for level in RELEASED
+    ],
+    indirect=True,
+)
 @pytest_twisted.ensureDeferred
 async def test_a_data_directory_opens_with_all_data(version):
     files = [
@@ -307,6 +315,7 @@ def test_a_snapshot_is_loaded_with_all_data(version):
         assert list(machine.schedules.paused_next_ms) == ["interval"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("version", "name"),
     [

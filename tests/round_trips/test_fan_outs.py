@@ -26,6 +26,7 @@ def app(world, monkeypatch):
     pools.reset()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("send", fan_outs.GROUPS)
 def test_group(world, app, send):
     send(app, 1)  # declares the queue

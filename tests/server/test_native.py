@@ -466,6 +466,7 @@ class ClientListenerTests(SynchronousTestCase):
         self.assertEqual((response.reply.count, response.reply.failing_ms), (0, 0))
         self.assertGreater(response.reply.memory_bytes, 0)
 
+    @pytest.mark.extended
     def test_silent_connection_of_session_is_closed(self) -> None:
         client = self.client()
         for _ in range(4):

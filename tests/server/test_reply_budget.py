@@ -143,6 +143,7 @@ def node():
             transport.socket.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("listener", ["line", "client", "http"])
 def test_300_slow_readers_stay_within_the_budget(node, listener):
     slow = node.request(listener, 300)
@@ -159,6 +160,7 @@ def test_listeners_share_the_budget(node):
     assert node.unsent_bytes < MAX_BYTES
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("listener", ["line", "client", "http"])
 def test_fast_reader_is_served_while_slow_readers_are_closed(node, listener):
     node.request("line", 64)
@@ -214,6 +216,7 @@ def test_jobs_of_a_discarded_http_reply_are_released(node):
     assert job.state == JobState.READY
 
 
+@pytest.mark.extended
 def test_budget_counts_encrypted_replies(node, tmp_path):
     authority = new_authority("t", 9)
     save(tmp_path, "ca", authority)
@@ -281,6 +284,7 @@ def reset_while_paused(node, transport):
     transport.reactor.advance(0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("listener", "close", "states"),
     [

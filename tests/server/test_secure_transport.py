@@ -160,6 +160,7 @@ def create_client_context(directory, version):
     return context
 
 
+@pytest.mark.extended
 def test_sessions_do_not_accumulate(load, tmp_path):
     certificates, context = load(), create_client_context(tmp_path, ssl.TLSVersion.TLSv1_2)
     connections = [shake_hands(context, certificates) for _ in range(MAX_SESSIONS + 3)]

@@ -40,6 +40,7 @@ class Worker(Client):
         return self.cluster.scheduler.seconds() - began_s
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("phase_ms", [0, 700, 1_900, 4_100])
 @pytest.mark.parametrize(
     ("requested_ms", "level", "limit_s"),
@@ -111,6 +112,7 @@ def restart_node(worker):
     worker.cluster.run(50)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("level", [FEATURE_LEVEL, OLD_LEVEL])
 @pytest.mark.parametrize(
     ("disconnect", "silence_ms", "period_s"),

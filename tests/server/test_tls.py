@@ -266,6 +266,7 @@ class TlsListenerTests(SynchronousTestCase):
             (transport.disconnecting, self.factory.received), (False, [None, b"stats\r\n"])
         )
 
+    @pytest.mark.extended
     def test_mutated_handshakes_raise_no_exception_and_leave_no_timers(self) -> None:
         random, listener = Random(7), self.listener()
         client = self.client()

@@ -22,6 +22,7 @@ def test_seeds_have_no_violations():
     assert run_seed(3, has_slots=True) == outcomes[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "invariant"),
     [

@@ -10,6 +10,7 @@ from raftd.lab.sim.checks.records import Violation
 from tests.jobs.harness import Queue
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("level", [9, 10])
 def test_a_full_queue_drains(level, seed):
@@ -19,6 +20,7 @@ def test_a_full_queue_drains(level, seed):
     assert machine.digest() == before
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "invariant"),
     [

@@ -60,6 +60,7 @@ def test_the_model_does_not_count_the_eviction_of_an_expired_result():
     assert run_seed(90271788).violation == ""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [1, 5])
 def test_an_altered_state_is_disputed_while_scrubs_overlap(seed):
     """A comparison waits for the absent node for longer than the interval between scrubs."""
@@ -234,6 +235,7 @@ CAUGHT_BY = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sorted(mutants.BY_TESTS))
 def test_rare_mutants_are_detected_by_unit_tests(name):
     CAUGHT_BY[name]()

@@ -33,12 +33,14 @@ from tests.storage.crashes import (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sector", [512, 4096])
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 def test_every_crash_state_recovers(scenario, sector):
     assert check_all(crash_points(scenario, MemoryFileSystem(sector)), Random(1)) >= 15
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "scenario",
     [batches, replaced, compacted, snapshot_received],

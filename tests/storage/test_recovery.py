@@ -133,6 +133,7 @@ def test_damage_in_preallocated_zeros_loses_no_entry():
         assert [item.index for item in result.entries] == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("zero_sectors", ZERO_SECTORS)
 def test_every_changed_byte_is_detected(zero_sectors):
     originals = {item.index: item for batch in BATCHES for item in batch}
@@ -178,6 +179,7 @@ def test_no_written_sector_contains_only_zeros():
             assert result.entries == [entry(0), *(bodies if is_complete else [])]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("zero_sectors", ZERO_SECTORS)
 @pytest.mark.parametrize("ending", [b"", bytes(3), bytes(500) + b"\x01" + bytes(500) + b"z"])
 def test_flipping_the_only_bit_of_a_sector_is_not_mistaken_for_a_torn_write(ending, zero_sectors):
@@ -238,6 +240,7 @@ def test_job_body_cannot_imitate_a_batch_header():
     assert scan(bytes(damaged)).damage is Damage.UNCERTAIN
 
 
+@pytest.mark.extended
 @settings(max_examples=200)
 @given(
     st.lists(st.lists(st.binary(max_size=700), max_size=4), max_size=5),

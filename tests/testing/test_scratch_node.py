@@ -47,6 +47,7 @@ def test_one_time_schedule_runs_again_after_a_reset(node):
             queue.reserve("mail", timeout=10).delete()
 
 
+@pytest.mark.extended
 def test_reset_removes_idempotency_keys_and_reserved_jobs(node):
     node.reset()
     with Client(node.url) as queue:
@@ -116,6 +117,7 @@ def test_node_ends_with_a_killed_test_process(tmp_path):
     assert wait_for(is_closed, 20, "the node to exit")
 
 
+@pytest.mark.extended
 def test_pytest_does_not_warn_if_raftd_is_already_imported(tmp_path):
     """kombu imports raftd's entry point as soon as a program creates a Celery application."""
     (tmp_path / "test_application.py").write_text("def test_nothing(): pass")

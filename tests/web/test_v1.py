@@ -787,6 +787,7 @@ def test_kick_with_a_state_leaves_other_jobs_unchanged():
         assert reply == (200, {"kicked": kicked})
 
 
+@pytest.mark.extended
 def test_long_history_is_truncated_to_the_newest_events():
     _, listener = create_listener()
     listener.request("POST", PUT, {"body": "x"})

@@ -136,6 +136,7 @@ def test_worker_with_only_the_work_right(tmp_path, workers):
         assert cluster.log(1).count("not authorized") == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "policy", "delays"),
     [

@@ -19,6 +19,7 @@ from tests.work.harness import Worker, has_exited
 SHELL = """sh -c 'trap "$(cat)" TERM; sleep 600 & echo $! >pid; echo begun >>notes; wait'"""
 
 
+@pytest.mark.extended
 def test_cancelled_job_is_done_only_if_its_function_succeeds(function, queue, workers):
     finished, aborted = queue.put_many(workers.tube, ["finish", "abort"])
     process = workers.start(function, "--threads", "2", "--stop-timeout", "600")
@@ -42,6 +43,7 @@ def test_cancelled_job_keeps_its_slot_while_its_thread_runs(queue, workers):
     assert [queue.wait(id, 20).outcome for id in (first, second)] == ["done", "done"]
 
 
+@pytest.mark.extended
 def test_stuck_thread_is_logged_and_replaced(queue, workers):
     queue.set_policy(workers.tube, {"max_attempts": 1})
     late = queue.put(workers.tube, "wait late", time_limit=0.05)
@@ -82,6 +84,7 @@ def test_time_limit_does_not_run_while_a_job_is_prefetched(queue, workers):
     assert queue.peek(job).attempts == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("trap", "timeout", "outcome"),
     [("-", "600", "cancelled"), ("", "0.05", "cancelled"), ("exit 0", "600", "done")],
@@ -139,6 +142,7 @@ def test_stuck_calls_delay_neither_other_jobs_nor_the_exit(queue, workers):
     assert (workers.stop(tasks)[0], workers.wait(threads)[0]) == (0, 0)
 
 
+@pytest.mark.extended
 def test_mixed_worker_abandons_the_threads_of_async_functions(queue, workers):
     queue.set_policy(workers.tube, {"max_attempts": 1})
     ids = queue.put_many(workers.tube, ["thread"] * MAX_ABANDONED)
@@ -173,6 +177,7 @@ def test_mixed_worker_cancels_a_stuck_task_again(queue, workers):
     workers.wait_for("not cancelled", 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("flags", [(), ("--burst",)])
 def test_time_limit_does_not_run_while_a_job_waits_for_a_blocked_event_loop(flags, queue, workers):
     queue.put(workers.tube, "block")

@@ -28,6 +28,7 @@ def test_ordinary_and_async_functions_share_a_worker(queue, workers):
     assert workers.stop(process)[0] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -68,6 +69,7 @@ def test_worker_processes_run_their_exit_handlers(workers):
     assert workers.notes() == "exited\nexited\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [("--burst",), ("--prefetch", "1"), ("--max-jobs", "1")])
 def test_tubes_take_turns_within_a_priority(options, queue, workers):
     other = f"{workers.tube}.other"
@@ -79,6 +81,7 @@ def test_tubes_take_turns_within_a_priority(options, queue, workers):
     assert workers.notes().split()[1::4] == ["urgent", "a", "b", "a", "b", "a"]
 
 
+@pytest.mark.extended
 def test_burst_finishes_the_jobs_that_ask_for_no_delay(queue, workers):
     ids = queue.put_many(workers.tube, ["retry", "snooze"])
     process = workers.start_after("pass", "tasks:repeat", "--burst")  # without --retry-delay
@@ -86,6 +89,7 @@ def test_burst_finishes_the_jobs_that_ask_for_no_delay(queue, workers):
     assert are_deleted(queue, *ids)
 
 
+@pytest.mark.extended
 def test_slow_failing_jobs_do_not_starve_a_healthy_job(queue, workers):
     queue.put_many(workers.tube, ["hang", "hang", "hang", "healthy"])
     workers.start("tasks:repeat", "--prefetch", "1")
@@ -93,6 +97,7 @@ def test_slow_failing_jobs_do_not_starve_a_healthy_job(queue, workers):
     assert workers.notes().partition("healthy")[0].count("hang") <= 4 * 3 + 1  # rules.md: Order
 
 
+@pytest.mark.extended
 def test_worker_leaves_the_backoff_to_the_cluster(queue, workers):
     id = queue.put(workers.tube, "hang")
     workers.start_after("pass", "tasks:repeat").read_until("attempt 2")
@@ -106,6 +111,7 @@ def test_burst_keeps_the_order_if_its_running_job_ends_during_a_delivery(queue, 
     assert burst.reserve().id == first
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("flags", [["--burst"], ["--max-jobs", "1"]])
 def test_busy_worker_keeps_its_other_tubes_from_expiring(queue, workers, flags):
     other, unwatched = f"{workers.tube}.other", f"{workers.tube}.unwatched"

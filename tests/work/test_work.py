@@ -66,6 +66,7 @@ def test_traceback_has_no_control_characters_or_lines_from_the_job(queue, worker
     assert log.count("forged") == log.count("?forged")
 
 
+@pytest.mark.extended
 def test_threads_limit_running_jobs(function, queue, workers):
     queue.put_many(workers.tube, [f"wait {number}" for number in range(5)])
     process = workers.start(function, "--threads", "3")
@@ -84,6 +85,7 @@ def test_threads_limit_running_jobs(function, queue, workers):
     assert workers.stop(process)[0] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_stop_finishes_running_jobs_and_reserves_no_more(number, function, queue, workers):
     """Jobs are touched during the grace time, here for longer than their time to run."""
@@ -104,6 +106,7 @@ def test_stop_finishes_running_jobs_and_reserves_no_more(number, function, queue
     assert "stopping: waiting up to 25 s for 1 running jobs" in log
 
 
+@pytest.mark.extended
 def test_shutdown_does_not_count_as_failed_attempt(function, queue, workers):
     job = queue.put(workers.tube, "wait forever")
     process = workers.start(function, "--grace", "0.2")
@@ -129,6 +132,7 @@ def test_second_signal_stops_immediately(function, queue, workers):
     ), log
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("verb", "error"),
     [
@@ -152,6 +156,7 @@ def test_unusual_exceptions_do_not_stop_the_worker(verb, error, function, queue,
     assert (queue.peek(job).state in ("ready", "delayed"), queue.peek(job).error) == (True, error)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["wrapped", "generator"])
 def test_function_that_returns_a_coroutine_or_generator_fails(name, queue, workers):
     job = queue.put(workers.tube, "a")
@@ -196,6 +201,7 @@ def test_forked_process_exits_on_immediate_signal():
     assert log == f"{int(signal.SIGTERM)} set()\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("verb", ["thread", "convert"])
 def test_task_that_hides_its_cancellation_is_released(verb, queue, workers):
     job = queue.put(workers.tube, verb)
@@ -205,6 +211,7 @@ def test_task_that_hides_its_cancellation_is_released(verb, queue, workers):
     assert (status, queue.peek(job).state, queue.peek(job).attempts) == (1, "ready", 0), log
 
 
+@pytest.mark.extended
 def test_task_that_ignores_cancellation_is_abandoned(queue, workers):
     job = queue.put(workers.tube, "stubborn")
     process = workers.start("tasks:work_async", "--grace", "0.1")
@@ -214,6 +221,7 @@ def test_task_that_ignores_cancellation_is_abandoned(queue, workers):
     assert "not cancelled" in workers.notes()
 
 
+@pytest.mark.extended
 def test_second_signal_ends_a_blocked_event_loop(queue, workers):
     queue.put(workers.tube, "block")
     process = workers.start("tasks:work_async")
@@ -233,6 +241,7 @@ def expire_reservation(queue: Client, tube: str) -> None:
     queue.release(job.id, job.token, delay=60)
 
 
+@pytest.mark.extended
 def test_function_can_see_that_its_job_is_lost(queue, workers):
     queue.put(workers.tube, "lost", ttr=1)
     process = workers.start("tasks:work")
@@ -246,6 +255,7 @@ def test_function_can_see_that_its_job_is_lost(queue, workers):
     assert queue.stats(workers.tube).delayed == 1
 
 
+@pytest.mark.extended
 def test_lost_job_cancels_its_task(queue, workers):
     queue.put(workers.tube, "lost", ttr=1)
     process = workers.start("tasks:work_async")
@@ -265,6 +275,7 @@ def test_cancelled_error_of_the_function_is_a_failure(queue, workers):
     assert queue.peek(job).error == "CancelledError"
 
 
+@pytest.mark.extended
 def test_failed_process_is_restarted(queue, workers):
     """A job that kills its worker does not prevent other jobs from being completed."""
     poison = queue.put(workers.tube, "kill")
@@ -277,6 +288,7 @@ def test_failed_process_is_restarted(queue, workers):
     assert "was terminated by SIGKILL; restarting it" in log
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -407,6 +419,7 @@ def test_second_signal_kills_a_command_that_ignores_sigterm(queue, workers):
     assert queue.peek(job).state == "ready"
 
 
+@pytest.mark.extended
 def test_command_survives_ctrl_c_and_ends_with_its_reservation(queue, workers):
     note = 'open("notes", "a").write("{}\\n")'
     code = ("import time", note.format("begun"), "time.sleep(2)", note.format("done"))
@@ -428,6 +441,7 @@ def test_command_survives_ctrl_c_and_ends_with_its_reservation(queue, workers):
     assert "cancelled because the reservation has expired" in log
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
@@ -473,6 +487,7 @@ def test_missing_token_file_is_reported_before_workers_start(processes: str, wor
     assert log == "raftd: cannot read the token from token=FILE: No such file or directory\n"
 
 
+@pytest.mark.extended
 def test_worker_logs_an_outage_and_resumes(tmp_path, workers):
     with LocalCluster(tmp_path, 1) as cluster:
         cluster.leader()
@@ -493,6 +508,7 @@ def test_worker_logs_an_outage_and_resumes(tmp_path, workers):
         assert workers.stop(process)[0] == 0
 
 
+@pytest.mark.extended
 def test_background_call_does_not_block_shutdown_during_an_outage(tmp_path, workers):
     with LocalCluster(tmp_path, 1) as cluster:
         cluster.leader()
@@ -507,6 +523,7 @@ def test_background_call_does_not_block_shutdown_during_an_outage(tmp_path, work
         assert process.wait(15) == 0
 
 
+@pytest.mark.extended
 def test_job_is_not_logged_as_done_before_its_deletion_is_committed(tmp_path, workers):
     with LocalCluster(tmp_path, 1) as cluster:
         cluster.leader()

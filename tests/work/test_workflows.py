@@ -102,6 +102,7 @@ def test_ignored_rejection_of_a_step_fails_the_attempt(queue, workers):
     assert "successors could not be put" in queue.peek(id).error
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("function", ["tasks:step", "tasks:step_async"])
 @pytest.mark.parametrize("limit", [{"max_jobs": 3}, {"max_bytes": 20}])
 def test_burst_drains_a_pipeline_with_a_bounded_tube(function, limit, queue, workers):
@@ -113,6 +114,7 @@ def test_burst_drains_a_pipeline_with_a_bounded_tube(function, limit, queue, wor
     assert workers.notes().count("done first+") == workers.notes().count("step first") == 30
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [[], ["--max-jobs", "1"]], ids=["one process", "replaced"])
 def test_burst_awaits_its_postponed_steps_until_a_round_is_in_vain(options, queue, workers):
     options = [*options, "--retry-delay", "0.5"]
@@ -131,6 +133,7 @@ def test_burst_awaits_its_postponed_steps_until_a_round_is_in_vain(options, queu
     assert workers.notes().endswith("done blocker\nstep urgent\nbegun urgent+\ndone urgent+\n")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("steps", [1, 3])
 def test_burst_ends_although_its_postponed_steps_are_always_ready(steps, queue, workers):
     first, second = workers.tube, f"{workers.tube}.next"
@@ -153,6 +156,7 @@ def test_burst_ends_although_its_postponed_steps_are_always_ready(steps, queue, 
     assert [queue.peek(id).attempts for id in ids] == [0] * steps
 
 
+@pytest.mark.extended
 def test_burst_ends_although_a_rate_limit_keeps_its_stuck_steps_ready(queue, workers, monkeypatch):
     monkeypatch.setattr("raftd.work.reserving.burst._STUCK_DELAY_S", 0.01)
     first, second = workers.tube, f"{workers.tube}.next"
@@ -181,6 +185,7 @@ def test_async_step_waits_for_room_without_blocking_the_loop(queue, workers):
     assert workers.notes() == "step a\nstep b\n"
 
 
+@pytest.mark.extended
 def test_burst_runs_each_waiting_step_once(queue, workers):
     queue.set_policy(workers.tube, {"max_attempts": 1})
     queue.set_policy(second := f"{workers.tube}.next", {"max_jobs": 2})

@@ -85,6 +85,7 @@ def test_voter_catches_up_although_the_log_keeps_growing():
         assert checks.check(1, members(), statuses).can_stop is expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("size", "seed"), list(product((3, 5), range(3))))
 def test_concurrent_commands_stop_exactly_the_nodes_that_the_cluster_can_spare(size, seed):
     random, nodes = Random(seed), tuple(range(1, size + 1))
@@ -132,6 +133,7 @@ def test_command_outlasts_a_failed_lookup_of_its_own_node(monkeypatch):
         safe_stop.wait_until_safe(cluster, ("own", 1), 60, True)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_command_returns_when_the_third_node_is_back(tmp_path):
     with SecureCluster(tmp_path, 3) as cluster:
@@ -155,6 +157,7 @@ def test_command_returns_when_the_third_node_is_back(tmp_path):
         assert "voters that are not ready: 1" in wait_safe(2, "--wait", "0").stderr
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_node_that_has_missed_a_revocation_does_not_keep_waiting(tmp_path):
     cluster = SecureCluster(tmp_path, 3)

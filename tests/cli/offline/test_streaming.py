@@ -22,6 +22,7 @@ def data(tmp_path_factory):
     return large, small
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "expected"),
     [

@@ -94,6 +94,7 @@ def test_init_creates_all_certificates_and_overwrites_no_files(directory):
     assert all(path.read_bytes() == data for path, data in before.items() if path.exists())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cluster", ["my jobs", "a/b", "a:b", "Büro", "jobs.", "a..b", "x" * 64])
 def test_uris_are_valid_for_go(directory, monkeypatch, cluster):
     """Go requires that the host of a URI in a certificate is a domain name or empty."""
@@ -116,6 +117,7 @@ def test_uris_are_valid_for_go(directory, monkeypatch, cluster):
         assert find_uris(certificate) == [f"raftd:///{quote(cluster, safe='')}/{end}"]
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
 @pytest.mark.parametrize("cluster", ["my jobs", "a/b", "a:b", "Büro", "jobs."])
 def test_prometheus_loads_certificates(directory, cluster):
@@ -422,6 +424,7 @@ def intermediate(directory):
     return intermediate
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
@@ -500,6 +503,7 @@ def test_revoke_merges_several_lists_of_the_authority(directory):
     assert [len(entries) for entries in read_crls(crl)] == [2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_key_stolen", [False, True])
 def test_replacing_the_authority_keeps_its_revocations(directory, is_key_stolen):
     def follow(step):

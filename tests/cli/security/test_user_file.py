@@ -42,6 +42,7 @@ def test_invalid_file_is_rejected(tmp_path, text, error):
         read_users(str(tmp_path / "users.yaml"))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_file_can_be_applied_repeatedly_and_removes_only_on_request(tmp_path):
     with SecureCluster(tmp_path, 1) as cluster:

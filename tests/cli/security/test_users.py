@@ -164,6 +164,7 @@ def test_refusal_does_not_name_a_hidden_dead_letter_tube(cluster):
     assert "hidden" not in str(refusal.value)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("verifies_clients", [True, False])
 def test_token_is_issued_only_if_it_suffices(tmp_path, verifies_clients):
     cluster = SecureCluster(tmp_path, 1)
@@ -181,6 +182,7 @@ def test_token_is_issued_only_if_it_suffices(tmp_path, verifies_clients):
                 assert queue.put("app", "")
 
 
+@pytest.mark.extended
 def test_new_user_does_not_get_the_key_of_a_removed_user(tmp_path):
     with SecureCluster(tmp_path, 1) as cluster:
         cluster.leader()
@@ -217,6 +219,7 @@ def hidden(cluster):
         return user_url, queue.put("hidden", "secret")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "line",
     ["peek ID", "job ID", "wait ID", "replay ID", "schedule show any", "jobs hal --state dead"],

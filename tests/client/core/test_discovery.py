@@ -139,6 +139,7 @@ def test_slow_and_unknown_names_do_not_delay_failover(make, monkeypatch):
         assert time.monotonic() - began < 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
 def test_client_does_not_wait_long_at_the_address_of_a_replaced_pod(monkeypatch, make):
     monkeypatch.setattr(connection, "_CONNECT_TIMEOUT_S", 600)

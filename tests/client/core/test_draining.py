@@ -159,6 +159,7 @@ def cut_off(world):
     return node
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_put_moves_from_a_node_that_is_cut_off(node):
     world = World()
@@ -178,6 +179,7 @@ def start_activity(world, activity):
         world.core.wait(1, world.now_s, 99, 99, world.results.append)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("activity", ["none", "read", "wait"])
 def test_worker_leaves_a_node_that_is_cut_off(activity):
     world = World()
@@ -188,6 +190,7 @@ def test_worker_leaves_a_node_that_is_cut_off(activity):
     assert world.now_s < 10
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("activity", "outage_s"), [("none", 68), ("read", 15), ("wait", 15), ("puts", 15)]
 )

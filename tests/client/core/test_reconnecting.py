@@ -16,6 +16,7 @@ from tests.client.core.harness import Peer
 from tests.client.variants import VARIANTS
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
 def test_refused_client_reconnects_immediately(make, monkeypatch):
     """The client does not wait for the hello to time out if the connection has ended."""
@@ -31,6 +32,7 @@ def test_refused_client_reconnects_immediately(make, monkeypatch):
                 pass
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
 def test_calls_time_out_while_the_hello_has_no_reply(make, monkeypatch):
     monkeypatch.setattr(connection, "_HELLO_TIMEOUT_S", 30.0)
@@ -45,6 +47,7 @@ def test_calls_time_out_while_the_hello_has_no_reply(make, monkeypatch):
                 time.sleep(0.2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
 def test_tls_handshake_counts_toward_the_timeout_of_the_connection(make, monkeypatch):
     monkeypatch.setattr(connection, "_HELLO_TIMEOUT_S", 30.0)

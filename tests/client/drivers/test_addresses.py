@@ -64,6 +64,7 @@ def resolver(monkeypatch):
     resolver.is_answering.set()
 
 
+@pytest.mark.extended
 @every_client
 @pytest.mark.parametrize("first", [REFUSING, FROZEN, SILENT])
 def test_client_gets_past_the_first_address(port, resolver, monkeypatch, make, first):
@@ -122,6 +123,7 @@ def test_command_gives_up_in_time_and_does_not_repeat_a_permanent_failure(port, 
         connect_to_any([(REFUSING, port)], 600)
 
 
+@pytest.mark.extended
 @every_client
 def test_lookup_can_take_longer_than_an_attempt(port, resolver, monkeypatch, make):
     monkeypatch.setattr(node_choice, "_FIRST_LOOKUP_WAIT_S", 0.2)

@@ -24,6 +24,7 @@ SMALL = msgspec.structs.replace(COSTS, entry=400, commands=200, carryover=100)
 ENTRIES = 120
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(12))
 def test_a_restored_node_has_the_same_replies_and_state(seed):
     life, now_ms = RandomCommands(seed), NOW
@@ -51,6 +52,7 @@ def test_a_restored_node_has_the_same_replies_and_state(seed):
     assert refused > 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("level", [7, 8, FEATURE_LEVEL])
 @pytest.mark.parametrize("seed", range(3))
 def test_the_model_of_the_simulator_has_the_same_replies_and_state(seed, level):

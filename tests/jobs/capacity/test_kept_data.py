@@ -344,6 +344,7 @@ def test_values_of_level_8_are_found_and_become_evictable():
     assert [job.body for job in queue.machine.jobs.values()] == [b"3"]
 
 
+@pytest.mark.extended
 def test_a_celery_result_of_160_bytes_takes_at_most_700_bytes():
     queue, numbers, total = Queue(), count(), 4_000
     queue.machine.on_job_event = ignore_job_event

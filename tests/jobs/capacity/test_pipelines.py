@@ -64,6 +64,7 @@ def run_stage(queue, tube, put, next_tube=None):
         queue.perform(o.Delete([job]))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("put", [step, put_from_pool, put_like_beanstalkd, put_unique])
 def test_growing_pipeline_drains_after_its_first_stage_has_used_the_allowance(resource, put):
     queue = start()

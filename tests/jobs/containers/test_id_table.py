@@ -64,6 +64,7 @@ def test_new_jobs_are_in_order_of_their_ids():
     assert list(table) == list(range(1, 100_000))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_shuffled", [False, True])
 @pytest.mark.parametrize("remaining_one_in", [3, 10, 100, 10_000])
 def test_jobs_that_outlast_a_backlog_do_not_keep_its_memory(remaining_one_in, is_shuffled):

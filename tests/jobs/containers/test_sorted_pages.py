@@ -59,6 +59,7 @@ def test_items_from_and_before_an_item(seed):
     assert pages_of([]).before((1, 1)) is None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(20))
 def test_add_all_equals_repeated_add(seed):
     random = Random(seed)

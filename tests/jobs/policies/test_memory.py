@@ -242,6 +242,7 @@ def fixed_bytes():
     return size_bytes - estimate_bytes(loaded)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", FILLS)
 def test_estimate_is_a_close_upper_bound(kind, fixed_bytes, monkeypatch):
     monkeypatch.setattr(read, "share_number", int)  # as if all numbers differed
@@ -256,6 +257,7 @@ def test_estimate_is_a_close_upper_bound(kind, fixed_bytes, monkeypatch):
     assert size_bytes <= estimate_bytes(loaded) <= max_ratio * size_bytes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("priorities", [1, 2], ids=["runs", "single puts"])
 def test_a_plain_job_takes_about_160_bytes_without_its_body(priorities):
     queue, count = Policies(), 21_800  # two pages of the job table

@@ -981,6 +981,7 @@ def test_older_versions_can_load_snapshots_before_level_4():
 # -- limits on work -----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "how",
     ["expire", "expire and die", "die when their time to run is over", "die with their session"],

@@ -158,6 +158,7 @@ def test_urgent_job_does_not_use_up_the_turn_that_retries_owe(order, tubes):
     assert work(queue, 3, {1}, order) == [3, 2, 1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("order", ["age", "turns", "listed"])
 @pytest.mark.parametrize("group", ["", "g"])
 @pytest.mark.parametrize("tubes", ["aaaa", "aaab", "abab", "abcc", "abbc"])

@@ -36,6 +36,7 @@ def test_background_passes_repair_one_copy_after_another():
     assert reserve_all(cluster, 3) == expected(range(1, 41))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("bytes_per_s", [10_000, 1])
 def test_background_pass_keeps_to_its_rate_but_ends_within_the_interval(bytes_per_s):
     limits = {"scrub_interval_ms": 20_000, "scrub_block_bytes": BODY_BYTES}

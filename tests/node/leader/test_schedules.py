@@ -58,6 +58,7 @@ def test_occurrences_are_put_once_despite_leader_failures():
     assert schedule.skipped == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("puts_missed", [False, True])
 def test_missed_occurrences_put_one_job_or_none(puts_missed):
     cluster = scheduled(every_ms=10_000, puts_missed=puts_missed)
@@ -149,6 +150,7 @@ class Clocks(SimCluster):
         return beat(self).put - before
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("jump_ms", [HOUR_MS, -HOUR_MS])
 @pytest.mark.parametrize("times", [{"every_ms": 1_000}, {"every_ms": 5_000}])
 def test_schedule_continues_after_clock_was_wrong_for_seconds(jump_ms, times):
@@ -260,6 +262,7 @@ def set_overdue(client: Client, name: str) -> None:
     client.submit(c.ChangeSchedule(client.session.number, operation))
 
 
+@pytest.mark.extended
 def test_one_time_schedule_waits_for_room_with_few_entries():
     clocks = Clocks()
     client, node = Client(clocks, 1), clocks[1]

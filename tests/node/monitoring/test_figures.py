@@ -156,6 +156,7 @@ def test_recent_figures_end_after_five_minutes_and_become_the_baseline():
     assert (before.seconds, before.completed, before.run_p50_s) == (10, 1, about(100))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("max_detailed", "steps_s"), [(1, [5, 60, 600, 3_600]), (0, [60, 600, 3_600, 43_200])]
 )

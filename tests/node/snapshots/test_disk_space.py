@@ -267,6 +267,7 @@ def put_until_refused(cluster: SimCluster, max_jobs: int) -> tuple[Client, list[
     return client, [reply.id for reply in client.results if type(reply) is r.Inserted]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("count", [1, 3])
 def test_puts_resume_after_deletes_alone(count):
     """Deletes are too small to trigger a regular snapshot, but only a snapshot frees space."""
@@ -322,6 +323,7 @@ def test_results_within_their_budget_never_make_the_disk_low():
     assert cluster[1].machine.kept.evicted["value"] > 50
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [1_600, 1_800, 2_100, 2_500])
 def test_snapshot_on_low_disk_does_not_fill_it(size):
     cluster = on_disks_of(size * KILO)
@@ -338,6 +340,7 @@ def test_snapshot_on_low_disk_does_not_fill_it(size):
     assert len(scarce(cluster)) == 1
 
 
+@pytest.mark.extended
 def test_snapshot_in_progress_does_not_cause_low_disk_space():
     """For a short time there are two snapshots, for which space has been reserved."""
     cluster = on_disks_of(4_000 * KILO)

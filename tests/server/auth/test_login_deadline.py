@@ -79,6 +79,7 @@ def test_client_without_login_is_disconnected(listeners):
     assert connections == [user]
 
 
+@pytest.mark.extended
 def test_idle_client_stays_connected_while_cluster_has_no_users(listeners):
     idle = [listeners.line() for _ in range(MAX_CONNECTIONS)]
     wait(listeners, 10 * LOGIN_TIMEOUT_S, idle)

@@ -28,6 +28,7 @@ def hello(token: str = "", session: bytes = b"") -> bytes:
     return w.encode_hello(w.SessionHello("sim", session, "", token))
 
 
+@pytest.mark.extended
 def test_unauthenticated_requests_append_no_log_entries(listeners):
     """Otherwise failed logins could fill the disks."""
     listeners.cluster.run(65_000)  # the first scrub appends an entry
@@ -106,6 +107,7 @@ def test_replies_to_auth_keep_order_of_commands(listeners):
     assert line.wait(6_000) == b"TIMED_OUT\r\nNOT_AUTHORIZED\r\n"
 
 
+@pytest.mark.extended
 def test_connection_with_delayed_login_failure_is_closed(listeners):
     for _ in range(MAX_LOGIN_FAILURES + 2):
         listeners.client().send(hello("raftd-x"), 50)

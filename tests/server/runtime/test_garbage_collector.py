@@ -162,6 +162,7 @@ def wait_for_nothing(listener):
     return call
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make_request", [put, show, reserve, wait_and_hang_up, wait_for_nothing])
 def test_completed_http_request_is_in_no_reference_cycle(make_request):
     _, listener = create_listener()

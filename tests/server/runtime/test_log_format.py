@@ -68,6 +68,7 @@ def test_messages_of_legacy_twisted_log_are_escaped():
     assert all(map(str.isprintable, line.removesuffix("\n").split("\n\t")))
 
 
+@pytest.mark.extended
 def test_log_of_node_has_no_control_characters(tmp_path):
     directory = tmp_path / "\x1b[31mred"
     directory.mkdir()

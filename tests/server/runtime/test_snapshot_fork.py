@@ -47,6 +47,7 @@ def test_exception_in_forked_child_is_reported(tmp_path):
     assert "disk failure" in str(error)
 
 
+@pytest.mark.extended
 @pytest_twisted.inlineCallbacks
 def test_hanging_child_is_killed_and_next_write_succeeds(tmp_path):
     pids = tmp_path / "pid"
@@ -96,6 +97,7 @@ reactor.run()
 """
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the numbers are those of x86-64")
 @pytest.mark.parametrize("action", [0x0005_0001, 0x8000_0000], ids=["EPERM", "kill"])
 def test_child_works_in_sandbox_that_forbids_priority_changes(tmp_path, action):
