@@ -1,0 +1,63 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  linux:
+    name: ${{ matrix.stage }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    # The stages install Debian packages, and create namespaces and mounts.
+    container:
+      image: buildpack-deps:bookworm
+      options: --privileged --init --shm-size 8g
+    strategy:
+      fail-fast: false
+      matrix:
+        # The default stages of .ci/run.
+        stage:
+          - image
+          - newest
+          - oldest
+          - decoders
+          - sim
+          - style
+          - workflows
+          - docs
+          - trial
+          - browser
+          - contract
+          - readme
+          - extended
+          - processes
+          - node
+          - shop
+          - load
+          - timing
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the tests read released versions from the history
+          persist-credentials: false
+      - uses: ./.github/actions/prepare
+      - run: .ci/run ${{ matrix.stage }}
+
+  macos:
+    name: Quick start on macOS
+    runs-on: macos-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: python3 -m tests.documents.quick_start serve twistd serve

@@ -1,0 +1,27 @@
+"""Consistency of `.ci/run`, its stages and GitHub's workflow."""
+
+from __future__ import annotations
+
+import re
+
+import yaml
+
+from tests.paths import ROOT
+
+DISPATCHER = (ROOT / ".ci/run").read_text()
+
+
+def list_stages(*groups):
+    values = re.findall(rf'(?m)^(?:{"|".join(groups)})\+?="(.*)"', DISPATCHER)
+    return {word for value in values for word in value.split() if not word.startswith("$")}
+
+
+def test_each_stage_belongs_to_a_group():
+    files = {path.name for path in (ROOT / ".ci/stages").iterdir()}
+    assert list_stages("background", "default", "quick", "long") == files
+
+
+def test_workflow_runs_the_default_stages():
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+    stages = workflow["jobs"]["linux"]["strategy"]["matrix"]["stage"]
+    assert set(stages) == list_stages("background", "default")
