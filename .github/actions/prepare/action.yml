@@ -1,5 +1,5 @@
 name: Prepare
-description: Install what the stages of .ci/run need, but cannot install from Debian 12.
+description: Install the programs that .ci/run needs and Debian 12 lacks.
 
 runs:
   using: composite
