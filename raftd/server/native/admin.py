@@ -133,15 +133,3 @@ async def scrub(connection: ClientConnection, clock: Clock, request: w.ScrubRequ
     lost_ids = node.repair.lost_ids
     listed_ids = lost_ids[:MAX_LOST_IDS_LISTED]
     return w.ScrubStatus(*node.scrub.report(), len(lost_ids), listed_ids, node.comparison.result)
-
-
-def describe_members(node: Node) -> w.Members:
-    """Return the latest membership known to this node, with the election timeout and heartbeat
-    interval."""
-    raft = node.raft
-    is_committed = (
-        raft.membership.index <= raft.log.commit_index and not raft.membership.latest.outgoing
-    )
-    config = node.config
-    timings = (config.election_timeout_ms, config.heartbeat_ms)
-    return w.Members(config.cluster, raft.leader, is_committed, raft.membership.latest, *timings)

@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 from raftd.common.clock import cancel_if_active
 from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
+from raftd.node.monitoring.members import describe_members
 from raftd.node.node import Node
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import (
@@ -24,7 +25,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.worker_ids import format_worker_id, parse_worker_id
 from raftd.server.auth.read_permissions import check_operator
-from raftd.server.native.admin import describe_members, execute_audited
+from raftd.server.native.admin import execute_audited
 from raftd.server.native.workers import count_scanned, find_workers
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
