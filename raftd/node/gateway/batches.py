@@ -116,6 +116,8 @@ class Gateway:
         self._next_session = 1
         #: Callback for a graceful shutdown. Set once the node starts releasing all sessions.
         self._on_released: Callable[[], object] | None = None
+        #: Whether this node is disconnecting its clients (`evacuation.py`).
+        self.is_evacuating = False
         self.is_closed = False
         self._reset()
         self._open()
@@ -292,6 +294,9 @@ class Gateway:
 
     @property
     def _has_room(self) -> bool:
+        # A lagging node may never apply its batches, but closed sessions must stop receiving jobs.
+        if self.is_evacuating and self._own_commands:
+            return True
         return len(self._unapplied) < self._limits.gateway_in_flight
 
     def collect(self, now_ms: int) -> list[Forward]:

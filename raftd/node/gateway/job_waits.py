@@ -125,6 +125,9 @@ class JobWaits:
             lambda found, index: self._outcome_read(wait, timeout_ms, found, index),
         )
 
+    def has_waits(self, channel: OrderedChannel) -> bool:
+        return bool(self._by_channel.get(channel))
+
     def cancel(self, channel: OrderedChannel) -> None:
         """Discard the waits of a channel without answering them."""
         for wait in list(self._by_channel.get(channel, ())):

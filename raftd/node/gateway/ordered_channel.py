@@ -344,6 +344,11 @@ class OrderedChannel(CommandQueue):
             self._start_requests()
 
     @property
+    def is_blocked(self) -> bool:
+        """Whether a read or a blocking reserve is in progress."""
+        return self._is_blocked
+
+    @property
     def unanswered(self) -> int:
         """The number of commands in the gateway or the log that are awaiting a reply."""
         return len(self._awaiting_reply)

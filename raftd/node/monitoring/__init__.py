@@ -6,6 +6,7 @@ For jobs, read `job_events.py` first. It passes each event to `job_observer.py`,
 `job_counts.py` and `recent_errors.py`. Every five seconds, `history.py` moves the counts into
 `series.py` for the whole queue, and into `tube_history.py` and `figures.py` for each tube.
 
-`overload.py` computes the restrictions for lack of memory or disk space. The other modules are
-independent: `catch_up.py`, `readiness.py`, `peer_status.py` and `operator_events.py`.
+`overload.py` computes the restrictions for lack of memory or disk space. `lag.py` decides whether
+the node cannot keep up, and `catch_up.py` whether it has caught up after an absence; `readiness.py`
+combines the three. `members.py`, `peer_status.py` and `operator_events.py` are independent.
 """

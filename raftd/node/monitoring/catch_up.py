@@ -1,10 +1,10 @@
-"""Measure how far a node's state lags behind the leader."""
+"""Decide whether a node has caught up with the leader after a start or an absence."""
 
 from __future__ import annotations
 
 from raftd.raft.core import Raft
 
-#: Limits on the lag of a node that is ready, in entries and in milliseconds.
+#: Limits on the lag of a node that has caught up, in entries and in milliseconds.
 MAX_LAG_ENTRIES = 10_000
 MAX_LAG_MS = 5_000
 
@@ -21,8 +21,12 @@ class CatchUp:
         self._started_ms = raft.now_ms
         #: The term, the leader's index, and the time at which the index was noted.
         self._target: tuple[int, int, int] | None = None
-        #: The time at which the leader had the state that this node has now, or None if unknown.
-        self._current_at_ms: int | None = None
+        #: The time at which this node was last able to follow a leader.
+        self._followed_ms = raft.now_ms
+        #: Whether this node has caught up since its last absence.
+        self._is_current = False
+        #: Whether this process has caught up at least once.
+        self.has_caught_up = False
 
     @property
     def lag_entries(self) -> int:
@@ -33,14 +37,20 @@ class CatchUp:
     def poll(self) -> None:
         """Update the measurement. Call this several times per second."""
         raft = self._raft
-        if not raft.leader:
+        if not raft.leader or raft.is_sidelined:
+            return
+        if raft.now_ms - self._followed_ms > MAX_LAG_MS:
+            self._is_current = False
+        self._followed_ms = raft.now_ms
+        if self._is_current:
             return
         # Another leader may have replaced the entries up to an earlier target.
         if self._target is None or self._target[0] != raft.term:
             self._target = (raft.term, raft.log.applied_index + self.lag_entries, raft.now_ms)
         _, index, noted_ms = self._target
         if raft.log.applied_index >= index:
-            self._target, self._current_at_ms = None, noted_ms
+            self._target, self._is_current = None, raft.now_ms - noted_ms <= MAX_LAG_MS
+            self.has_caught_up |= self._is_current
 
     def is_behind(self) -> bool:
         """Return whether this node lags too far to serve clients or to stand in for another node.
@@ -51,6 +61,5 @@ class CatchUp:
         raft = self._raft
         if raft.is_installing or self.lag_entries > MAX_LAG_ENTRIES:
             return True
-        if self._current_at_ms is None:
-            return bool(raft.leader) or raft.now_ms - self._started_ms < MAX_LAG_MS
-        return bool(raft.leader) and raft.now_ms - self._current_at_ms > MAX_LAG_MS
+        is_new = raft.now_ms - self._started_ms < MAX_LAG_MS
+        return not self._is_current and (bool(raft.leader) or is_new)

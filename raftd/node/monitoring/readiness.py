@@ -23,6 +23,6 @@ def find_unready_reason(node: Node, is_draining: bool, needs_leader: bool = True
     if needs_leader and not raft.leader:
         return "no leader is known"
     is_joining = node.config.has_slots and raft.node not in raft.voters
-    if node.catch_up.is_behind() or is_joining:
+    if node.is_lagging or node.catch_up.is_behind() or is_joining:
         return "the node is catching up"
     return ""

@@ -108,6 +108,8 @@ class HelloProtocol(ClientConnection):
             return
         if len(hello.session_token) != SESSION_TOKEN_BYTES:
             raise FrameError(f"session token must be {SESSION_TOKEN_BYTES} bytes long")
+        if self.node.is_lagging:
+            raise FrameError("the node cannot keep up with the cluster; use another node")
         if not self.node.supports_client_sessions:
             raise FrameError(
                 "not all nodes support sessions yet, or no leader has been elected since this node "
