@@ -6,6 +6,9 @@ gateway resends it and all later batches. This happens after a leader or term ch
 connection to the leader, a refusal, a missing batch or a timeout. The state machine ignores
 duplicates. Clients receive their replies when this node applies the batch, never from the leader.
 
+A connection that stays open loses nothing, so the timeout is only a safeguard. It usually means
+that a link or a disk is slow, and it therefore grows with the size of the batches.
+
 This module does no I/O and reads no clock: the caller passes the time and sends the batches.
 """
 
@@ -58,6 +61,9 @@ _MAX_RETRY_MS = 500
 #: Upper bound on the resend timeout, which starts at the gateway's `timeout_ms` and doubles each
 #: time it expires without a batch being applied.
 _MAX_TIMEOUT_MS = 4_000
+#: The timeout is extended by the time that the batches take at this rate, in bytes per millisecond.
+#: Needless copies therefore use at most 0.4 Mbit/s of a link.
+_RESEND_BYTES_PER_MS = 50
 _USED = ChannelState.USED  # avoids a slow enum lookup
 
 
@@ -286,11 +292,18 @@ class Gateway:
             return False
         if self.retry_at_ms is not None:
             return now_ms >= self.retry_at_ms
-        if self._sent < len(self._unapplied) or now_ms >= self._resend_at_ms:
+        if self._sent < len(self._unapplied) or self._is_overdue(now_ms):
             return True
         if self._sessions_with_commands or self._own_commands:
             return self._has_room
         return False
+
+    def _is_overdue(self, now_ms: int) -> bool:
+        """Return whether the unapplied batches have taken too long, even for a slow link."""
+        if now_ms < self._resend_at_ms:
+            return False
+        size_bytes = sum(len(batch.payload) for batch in self._unapplied)
+        return now_ms >= self._resend_at_ms + size_bytes // _RESEND_BYTES_PER_MS
 
     @property
     def _has_room(self) -> bool:
@@ -305,7 +318,7 @@ class Gateway:
             return []
         if self.retry_at_ms is not None:
             self.resend()
-        if now_ms >= self._resend_at_ms:
+        if self._is_overdue(now_ms):
             self._resend_after_ms = min(2 * self._resend_after_ms, _MAX_TIMEOUT_MS)
             self._resend_at_ms = now_ms + self._resend_after_ms
             self.resend()

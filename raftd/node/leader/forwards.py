@@ -4,16 +4,62 @@ Each round of replication costs every node a loop iteration, a write and a messa
 its size. Therefore, while entries are being replicated, the leader collects the batches that
 arrive. It proposes them together when all entries are committed, or at the next tick, so a slow
 network adds a delay of at most one tick.
+
+A gateway resends batches that are merely slow, too. The leader drops such copies, which would make
+the cluster slower still: its own entries are lost only with its term, and gateways then resend.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 
-from raftd.errors import NotLeader, Overloaded
+import msgspec
+
+from raftd.errors import UNDECODABLE, NotLeader, Overloaded
 from raftd.raft.core import Raft
 from raftd.raft.messages import EntryKind
 from raftd.wire.peer import Forward, ForwardRefused
+
+
+class _Header(msgspec.Struct, array_like=True, gc=False):
+    """The first fields of a `Batch`, or an `OpenGateway`, which precedes the first batch."""
+
+    tag: int
+    node: int
+    incarnation: int
+    seq: int = 0
+
+
+_header_decoder = msgspec.msgpack.Decoder(_Header)
+
+
+def _read_header(payload: bytes) -> _Header:
+    """Return the header of a payload. Invalid payloads have no effect, and share one header."""
+    try:
+        return _header_decoder.decode(payload)
+    except UNDECODABLE:
+        return _Header(0, 0, 0)
+
+
+class _Sequence:
+    """The latest batches of a gateway that were appended with consecutive numbers.
+
+    A batch that follows a gap has no effect, and must be appended again. The gateway first resends
+    the missing batch, which starts a new sequence.
+    """
+
+    def __init__(self) -> None:
+        self._incarnation = 0
+        self._numbers = range(0)
+
+    def __contains__(self, header: _Header) -> bool:
+        return header.incarnation == self._incarnation and header.seq in self._numbers
+
+    def add(self, header: _Header) -> None:
+        is_next = header.incarnation == self._incarnation and header.seq == self._numbers.stop
+        self._numbers = range(self._numbers.start if is_next else header.seq, header.seq + 1)
+        self._incarnation = header.incarnation
 
 
 class ForwardProposals:
@@ -28,12 +74,15 @@ class ForwardProposals:
         self._refuse = refuse
         #: For each node, the (incarnation, attempt) whose remaining batches are refused.
         self._refused_attempts: dict[int, tuple[int, int]] = {}
+        #: For each node, its batches that were appended in this term.
+        self._appended: defaultdict[int, _Sequence] = defaultdict(_Sequence)
         #: Batches that wait for a commit or a tick, with their senders.
         self.delayed: list[tuple[int, Forward]] = []
 
     def leader_changed(self) -> None:
         """Discard all batches after a leader or term change. The gateways resend them."""
         self._refused_attempts.clear()
+        self._appended.clear()
         self.delayed.clear()
 
     def add(self, sender: int, forward: Forward) -> None:
@@ -63,8 +112,15 @@ class ForwardProposals:
         attempt = (forward.incarnation, forward.attempt)
         if self._refused_attempts.get(sender) != attempt:
             try:
-                self._raft.propose([(EntryKind.BATCH, forward.payload)])
+                self._append_once(sender, forward.payload)
                 return
             except (NotLeader, Overloaded):
                 self._refused_attempts[sender] = attempt
         self._refuse(sender, ForwardRefused(*attempt))
+
+    def _append_once(self, sender: int, payload: bytes) -> None:
+        """Append a batch, unless it was appended in this term. Raises as `Raft.propose` does."""
+        header, appended = _read_header(payload), self._appended[sender]
+        if header not in appended:
+            self._raft.propose([(EntryKind.BATCH, payload)])
+            appended.add(header)
