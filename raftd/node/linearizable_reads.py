@@ -76,9 +76,14 @@ class Reads:
         heappush(self.confirmed_rounds, (state.index, next(self._order), state.clock_ms, reads))
 
     def tick(self, now_ms: int) -> None:
-        """Retry timed-out requests by adding their reads to the next request."""
+        """Repeat timed-out requests. They keep their numbers, so that a slow reply still counts."""
         for number, round_ in list(self._rounds.items()):
-            if now_ms - round_.requested_ms > self._timeout_ms:
+            if now_ms - round_.requested_ms <= self._timeout_ms:
+                continue
+            if self._raft.leader:
+                self._rounds[number] = round_._replace(requested_ms=now_ms)
+                self._raft.read_index(number)
+            else:
                 self._gateway.await_read_index(self._rounds.pop(number).reads)
 
     def leader_changed(self) -> None:

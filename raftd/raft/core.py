@@ -239,14 +239,17 @@ class Raft(RaftState):
             self._leader.replication.notify_commit(nodes)
 
     def partial_message_received(self, sender: int) -> None:
-        """Reset the election timeout when part of a long message arrives from the leader.
+        """Count part of a long message as contact: heartbeats or replies wait behind it (R7).
 
-        This applies only after an AppendEntries on the same connection. Otherwise the data could be
-        a vote request from a restarted leader, and a follower that mistook it for a heartbeat would
-        never elect a new leader.
+        A follower does so only after an AppendEntries on the same connection. Otherwise the data
+        could be a vote request from a restarted leader, and a follower that mistook it for a
+        heartbeat would never elect a new leader.
         """
-        if sender == self.leader and self._follower.is_leader_confirmed:
+        if self._leader is not None:
+            self._leader.replication.partial_message_received(sender)
+        elif sender == self.leader and self._follower.is_leader_confirmed:
             self.elapsed_ticks = 0
+            self._follower.report_receiving()
 
     def link_changed(self, peer: int) -> None:
         """Handle a new or lost connection to `peer`: messages in flight may be lost."""
@@ -319,8 +322,11 @@ class Raft(RaftState):
 
     def persisted(self, number: int) -> None:
         """Record that all writes up to `number` are durable."""
+        was_storing_vote = self.voted_for and not self.writes.is_hard_state_durable
         self.writes.completed(number)
         self.log.persisted(number)
+        if was_storing_vote and not self.leader:
+            self.election.restart_timeout()
         if self.role is _CANDIDATE and self.writes.is_hard_state_durable:
             self.election.own_vote_persisted()
         if self._leader is not None and self.log.durable_index > self.log.commit_index:

@@ -25,6 +25,8 @@ class Follower:
         self._raft = raft
         #: Whether the leader has sent an AppendEntries on the current connection.
         self.is_leader_confirmed = False
+        # Tick of the last complete message from the leader, or of the last report since then.
+        self._contact_tick = 0
 
     def _accept_leader(self, sender: int, term: int) -> None:
         """Follow `sender` as the leader of `term`, which must be at least the current term."""
@@ -36,6 +38,18 @@ class Follower:
         if raft.leader != sender or raft.role is not _FOLLOWER:
             raft.become(Role.FOLLOWER, sender, f"node {sender} is the leader")
         raft.elapsed_ticks = 0
+        self._contact_tick = raft.tick_count
+
+    def report_receiving(self) -> None:
+        """Reply in place of the heartbeats that wait behind a long message from the leader (R7).
+
+        Leaders of all versions count a reply about no snapshot as contact, and otherwise ignore it.
+        An acknowledgement would end a probe, and the leader would send the long message again.
+        """
+        raft = self._raft
+        if raft.tick_count - self._contact_tick >= raft.config.heartbeat_ticks:
+            self._contact_tick = raft.tick_count
+            raft.send(raft.leader, InstallSnapshotReply(raft.term, 0, 0, raft.incarnation))
 
     def append_entries_received(self, sender: int, message: AppendEntries) -> None:
         raft = self._raft

@@ -201,6 +201,7 @@ class InstallSnapshotReply(_Message, frozen=True, tag=10):
     """Report that the follower has the first `stored_bytes` bytes of the snapshot at entry `index`.
 
     This does not confirm that the snapshot is installed or durable; an AppendEntriesReply does.
+    With `index` 0, it reports only that a long message of any type is arriving.
     """
 
     index: int

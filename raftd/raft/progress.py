@@ -11,7 +11,8 @@
 In PROBE, the leader sends one message at a time to find the last common entry, and repeats the
 probe with each heartbeat. In REPLICATE, it pipelines messages, limited by count and total size. In
 SNAPSHOT, it sends chunks of the newest snapshot, a few at a time. If the transfer makes no progress
-for an election timeout, the leader asks the follower where to resume.
+for an election timeout, the leader asks the follower where to resume, and resends chunks only if
+the next reply shows no progress either.
 
 A follower whose disk is full stays in PROBE, and is offered each snapshot that is ahead of its log.
 A follower whose state has diverged stays in SNAPSHOT until it reports that it has been rebuilt.
@@ -48,29 +49,41 @@ class SnapshotTransfer:
         #: Whether the follower has not reported its position for an election timeout.
         self.is_stalled = False
         self._has_progressed = True
+        self._reported_bytes = 0  # the last value of `stored_bytes` other than None
         self._next_offset = 0
         self._reading: ChunkFetch | None = None
 
     def reset(self) -> None:
-        """Ask the follower for its position again, because messages may have been lost."""
+        """Resume at the follower's position, because the chunks in flight are lost."""
+        self._next_offset = 0
+        self._request_offset()
+
+    def _request_offset(self) -> None:
         self.stored_bytes = None
         self.is_offset_requested = False
         self._reading = None
 
     def detect_loss(self) -> None:
-        """Reset the transfer if it has made no progress since the last call."""
+        """Ask the follower for its position if it has made no progress since the last call."""
         if not self._has_progressed:
             self.is_stalled = self.stored_bytes is None
-            self.reset()
+            self._request_offset()
         self._has_progressed = False
 
     def acknowledged(self, stored_bytes: int) -> None:
         """Record how many bytes the follower has stored. A restart can reduce this number."""
         self._has_progressed = self._has_progressed or stored_bytes != self.stored_bytes
-        if self.stored_bytes is None or stored_bytes < self.stored_bytes:
+        if self._are_chunks_lost(stored_bytes):
             self._next_offset = stored_bytes
-        self.stored_bytes, self.is_stalled = stored_bytes, False
+        self.stored_bytes = self._reported_bytes = stored_bytes
+        self.is_stalled = False
         self._next_offset = max(self._next_offset, stored_bytes)
+
+    def _are_chunks_lost(self, stored_bytes: int) -> bool:
+        """Return whether a reply shows a loss. Slow chunks are acknowledged before the request."""
+        if self.stored_bytes is None:
+            return stored_bytes <= self._reported_bytes
+        return stored_bytes < self.stored_bytes
 
     def next_fetch(self, peer: int) -> ChunkFetch | None:
         """Return the next chunk to read, or None if none may be read now."""
@@ -194,6 +207,8 @@ class Progress:
             self.transfer.reset()
         else:
             self.probe(self.match_index + 1 if self.match_index else self.next_index)
+            # Probe with a heartbeat. Until then, the follower counts no long message as contact.
+            self._probe_sent = True
 
     def decrease_next(self, next_index: int) -> None:
         """Probe at the follower's hint, `next_index`, if it is below the current next index.

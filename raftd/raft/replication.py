@@ -220,6 +220,11 @@ class Replication:
         progress.last_active_tick = self._raft.tick_count
         return progress
 
+    def partial_message_received(self, sender: int) -> None:
+        """Count a follower as active while its replies wait behind its own long message (R7)."""
+        if (progress := self.progress.get(sender)) is not None:
+            self.reply_received(sender, progress.incarnation)
+
     def append_reply_received(self, progress: Progress, message: AppendEntriesReply) -> bool:
         """Handle an AppendEntriesReply. Return whether the follower's match_index advanced."""
         log = self._log
