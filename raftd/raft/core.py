@@ -322,7 +322,7 @@ class Raft(RaftState):
 
     def persisted(self, number: int) -> None:
         """Record that all writes up to `number` are durable."""
-        was_storing_vote = self.voted_for and not self.writes.is_hard_state_durable
+        was_storing_vote = self.election.is_storing_vote
         self.writes.completed(number)
         self.log.persisted(number)
         if was_storing_vote and not self.leader:
@@ -389,7 +389,7 @@ class Raft(RaftState):
         client writes.
         """
         assert self.voted_for == self.node, "a leader has voted for itself (I1)"
-        self._leader = Leader(self)
+        self._leader = Leader(self, self.election.majority_replied)
         if self.log.last_index:
             self._leader.append([(EntryKind.NOOP, b"")])
         else:

@@ -7,6 +7,10 @@ n - majority + 2 votes from any voters. This suffices because at most one voter'
 a time. A committed entry remains on at least majority - 1 other voters, and at most majority - 2
 voters have not voted for the candidate, so at least one vote for the candidate comes from a voter
 that has the entry.
+
+**Slow disks.** Storing a vote can take many election timeouts. No timeout estimates that time, so
+none remains long when the disks recover. Instead, a node that is storing a vote neither starts nor
+supports another election, and a candidate counts votes until the next term begins (R39).
 """
 
 from __future__ import annotations
@@ -20,8 +24,8 @@ from raftd.raft.ready import Role
 from raftd.raft.state import RaftState
 
 #: Bounds on the election timeout T: the minimum is a multiple of the last election's round-trip
-#: time, and the maximum is a multiple of the configured value. If T is too short for the network or
-#: the disk, no candidate wins an election and no leader stays in contact with a majority.
+#: time, and the maximum is a multiple of the configured value. If T is too short for the network,
+#: no leader stays in contact with a majority.
 _MIN_ROUND_TRIPS = 4
 _MAX_TIMEOUT_FACTOR = 8
 
@@ -69,7 +73,9 @@ class Election:
         self._raft = raft
         self._random = random
         self._on_won = on_won
-        self._tally = Tally(raft.membership.voter_sets)
+        self._pre_votes = self._tally = Tally(raft.membership.voter_sets)
+        # Whether this pre-candidate was a candidate in the current term, and may still win it.
+        self._awaits_votes = False
         # Log time estimates and wall clock readings reported by the voters.
         self._log_time_estimates_ms: list[int | None] = []
         self._wall_clocks_ms: list[int] = []
@@ -108,6 +114,16 @@ class Election:
         raft, min_ticks = self._raft, self._raft.config.election_ticks
         ticks_needed = _MIN_ROUND_TRIPS * (raft.tick_count - requested_tick)
         raft.election_ticks = min(max(ticks_needed, min_ticks), _MAX_TIMEOUT_FACTOR * min_ticks)
+
+    def majority_replied(self, elected_tick: int) -> None:
+        """Shorten a new leader's timeout: unlike votes, heartbeats do not wait for a disk."""
+        ticks = self._raft.election_ticks
+        self._adapt_timeout(elected_tick)
+        self._raft.election_ticks = min(ticks, self._raft.election_ticks)
+
+    def restart_timeout(self) -> None:
+        """Give the election a full timeout from now on, because a vote has been stored (R39)."""
+        self._raft.elapsed_ticks = 0
 
     def _randomize_timeout(self) -> None:
         ticks = self._raft.election_ticks
@@ -151,11 +167,13 @@ class Election:
         if raft.voters == {raft.node}:
             self._start(reason)
             return
+        if raft.role is not Role.PRE_CANDIDATE:
+            self._awaits_votes = raft.role is Role.CANDIDATE
         # R6: clear the leader. Otherwise two pre-candidates that know the same leader would reject
         # each other.
         raft.become(Role.PRE_CANDIDATE, 0, reason)
-        self._tally = Tally(raft.membership.voter_sets)
-        self._tally.count(raft.node, True)
+        self._pre_votes = Tally(raft.membership.voter_sets)
+        self._pre_votes.count(raft.node, True)
         self._pre_votes_requested_tick = raft.tick_count
         for peer in sorted(raft.voters - {raft.node}):
             raft.send(peer, PreVote(raft.term + 1, log.last_index, log.last_term))
@@ -186,22 +204,29 @@ class Election:
             return
         # A pre-vote counts normally even if the voter has an uncertain log tail, because a
         # pre-vote does not elect a leader.
-        self._tally.count(sender, message.granted)
-        if self._tally.won:
+        self._pre_votes.count(sender, message.granted)
+        if self._pre_votes.won:
             # If this is a reply to an earlier request, the calculated timeout is too short. The
             # following election corrects it.
             self._adapt_timeout(self._pre_votes_requested_tick)
             self._start("won the pre-vote")
-        elif self._tally.lost:
+        elif self._pre_votes.lost:
             raft.become(Role.FOLLOWER, 0, "lost the pre-vote")
 
     def vote_reply_received(self, sender: int, message: RequestVoteReply) -> None:
+        if message.granted and message.term == self._raft.term:
+            self._resume_candidacy(sender)
         if self._raft.role is Role.CANDIDATE and message.term == self._raft.term:
             self._tally.count(sender, message.granted, message.uncertain)
             self._log_time_estimates_ms.append(message.clock_ms)
             if message.granted:
                 self._wall_clocks_ms.append(message.wall_ms)
             self._conclude()
+
+    def _resume_candidacy(self, voter: int) -> None:
+        """Return to the election of this term if a vote arrives during the next pre-vote (R39)."""
+        if self._raft.role is Role.PRE_CANDIDATE and self._awaits_votes:
+            self._raft.become(Role.CANDIDATE, 0, f"the vote of node {voter} has arrived late")
 
     def timeout_now_received(self, sender: int, message: TimeoutNow) -> None:
         """Start an election, skipping the pre-vote, which the other voters would ignore (R32)."""
@@ -253,11 +278,18 @@ class Election:
             return True
         return raft.leader not in (0, candidate) and raft.elapsed_ticks < raft.election_ticks
 
+    @property
+    def is_storing_vote(self) -> bool:
+        """Whether the election of the current term is waiting for this node's disk."""
+        return self._raft.voted_for != 0 and not self._raft.writes.is_hard_state_durable
+
     def pre_vote_received(self, sender: int, message: PreVote) -> None:
         raft = self._raft
         granted = message.term > raft.term and raft.log.is_up_to_date(
             message.last_log_index, message.last_log_term
         )
+        if granted and self.is_storing_vote:
+            return  # R39: a refusal could end the pre-vote of the candidate that awaits this vote
         # R4: the term and the vote stay unchanged. Otherwise a pre-candidate that cannot win would
         # still raise the terms of other nodes, and so depose their leader.
         raft.send(sender, PreVoteReply(message.term if granted else raft.term, granted))
@@ -270,12 +302,13 @@ class Election:
             raft.adopt_term(message.term, f"node {sender} is a candidate in a higher term")
         granted = (
             message.term == raft.term
-            and raft.role is Role.FOLLOWER
             and raft.leader == 0
             and raft.voted_for in (0, sender)
             and raft.log.is_up_to_date(message.last_log_index, message.last_log_term)
         )
         if granted:
+            # A pre-candidate votes too: it may have timed out while the sender stored its own vote.
+            raft.become(Role.FOLLOWER, 0, f"node {sender} is a candidate")
             raft.elapsed_ticks = 0
             if raft.voted_for == 0:
                 raft.voted_for = sender

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from raftd.errors import Overloaded
 from raftd.limits import TICK_MS
@@ -22,6 +22,13 @@ from raftd.raft.quorum import VoterSets, has_majority, majority_value
 from raftd.raft.ready import ReadState, Role
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftState
+
+#: A leader's write may take this many times as long as a follower's. On equal disks, it can wait
+#: for another write, and each can include the two fsyncs of the vote file.
+_SLOWER_DISK_FACTOR = 8
+#: Election timeouts after which a write ends leadership even if no follower is faster. The
+#: followers may be waiting for entries on the same disk.
+_MAX_WRITE_TIMEOUTS = 64
 
 
 class PendingReads:
@@ -82,10 +89,17 @@ class PendingReads:
 
 
 class Leader:
-    """Leader state, discarded when the node steps down."""
+    """Leader state, discarded when the node steps down.
 
-    def __init__(self, raft: RaftState) -> None:
+    Until the first commit, `on_majority_replied` is called with the tick of the election.
+    """
+
+    def __init__(self, raft: RaftState, on_majority_replied: Callable[[int], None]) -> None:
         self._raft = raft
+        self._on_majority_replied = on_majority_replied
+        self._elected_tick = raft.tick_count
+        # An entry that another voter stored first, and the tick by which it must be durable here.
+        self._due_index = self._due_tick = 0
         self.replication = Replication(raft)
         self.leadership = Leadership(raft, self.replication)
         self.changes = MembershipChanges(raft, self.replication, self.leadership, self.append)
@@ -146,16 +160,35 @@ class Leader:
         )
         if self.leadership.transfer_target:
             ticks = min(ticks, self.leadership.timeout_tick - raft.tick_count)
-        oldest = raft.writes.oldest_tick
-        if oldest is not None:
-            ticks = min(ticks, oldest + 2 * raft.election_ticks - raft.tick_count)
+        if (deadline := self._write_deadline_tick) is not None:
+            ticks = min(ticks, deadline - raft.tick_count)
         return ticks
+
+    @property
+    def _write_deadline_tick(self) -> int | None:
+        """The tick at which the pending writes end this leadership (R34), or None.
+
+        If all disks are slow, another leader would be no better, and an election takes long.
+        """
+        raft, oldest = self._raft, self._raft.writes.oldest_tick
+        if oldest is None:
+            return None
+        latest = oldest + _MAX_WRITE_TIMEOUTS * raft.config.election_ticks
+        return min(self._due_tick, latest) if self._due_index > raft.log.durable_index else latest
+
+    def _follower_stored_first(self, index: int) -> None:
+        """Set the deadline for this node's write of entry `index`, from the follower's time."""
+        raft = self._raft
+        ticks = max(0, (raft.clock_ms() or 0) - raft.log.entry(index).time_ms) // TICK_MS
+        allowed_ticks = max(2 * raft.config.election_ticks, _SLOWER_DISK_FACTOR * ticks)
+        self._due_index, self._due_tick = index, raft.tick_count - ticks + allowed_ticks
 
     def tick(self, ticks: int) -> None:
         """Send heartbeats. Step down if the disk is stalled or contact with a majority is lost."""
         raft = self._raft
         self.leadership.tick()
-        if raft.is_disk_stalled and raft.peers:
+        deadline = self._write_deadline_tick
+        if deadline is not None and raft.tick_count >= deadline and raft.peers:
             # R34: heartbeats from a leader that cannot commit would prevent an election. The leader
             # of a single-node cluster does not step down.
             raft.become(
@@ -194,10 +227,16 @@ class Leader:
         if message.uncertain and raft.log.last_index == progress.first_contact_index:
             # Without a new entry, the follower's log tail would stay uncertain in an idle cluster.
             self.append([(EntryKind.NOOP, b"")])
-        if (
-            replication.append_reply_received(progress, message)
-            and progress.match_index > raft.log.commit_index
-        ):
+        if raft.log.commit_index < raft.first_index_in_term:
+            replied = {raft.node, *filter(replication.is_active, raft.voters)}
+            if has_majority(raft.membership.voter_sets, replied):
+                self._on_majority_replied(self._elected_tick)
+        if not replication.append_reply_received(progress, message):
+            return
+        index = progress.match_index
+        if self._due_index <= raft.log.durable_index < index and sender in raft.voters:
+            self._follower_stored_first(index)
+        if index > raft.log.commit_index:
             self.advance_commit()
 
     def snapshot_reply_received(self, sender: int, message: InstallSnapshotReply) -> None:

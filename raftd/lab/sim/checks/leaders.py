@@ -11,6 +11,7 @@ from raftd.lab.sim.checks.records import (
     require,
 )
 from raftd.lab.sim.environment.process import Process
+from raftd.limits import TICK_MS
 from raftd.raft.messages import (
     AppendEntriesReply,
     Message,
@@ -102,10 +103,20 @@ def _check_majority(
         raise Violation(
             f"R7: node {node} is still leader after three election timeouts with no majority"
         )
-    if process.write_start_ticks and voter_sets != [(node,)]:
-        stalled = raft.tick_count - max(process.write_start_ticks[0], leader_since_tick)
-        if stalled > max_ticks:
-            raise Violation(f"R34: node {node} is still leader, but its disk is stalled")
+    term, unstored_index, since_tick = record.outpaced
+    is_outpaced = term == raft.term and unstored_index > raft.log.durable_index and raft.peers
+    if is_outpaced and raft.tick_count - since_tick > max_ticks:
+        raise Violation(f"R34: node {node} is still leader, but its disk is stalled")
+
+
+def _record_fast_follower(process: Process, record: ProcessRecord) -> None:
+    """Record that a voter has stored the leader's oldest pending entry, if it did so promptly."""
+    raft = process.node.raft
+    index = raft.log.durable_index + 1
+    age_ms = (raft.clock_ms() or 0) - raft.log.entry(index).time_ms
+    is_prompt = age_ms <= raft.config.election_ticks * TICK_MS // 4
+    if is_prompt and record.outpaced[:2] != (raft.term, index):
+        record.outpaced = (raft.term, index, raft.tick_count)
 
 
 def _check_votes(run: RunRecord, leader: int, term: int, voter_sets: list[tuple[int, ...]]) -> None:
@@ -174,8 +185,16 @@ def watch_messages(run: RunRecord, process: Process) -> None:
         if type(message) is RequestVoteReply and message.granted and not raft.is_leader:
             run.processes[process].votes.add((message.term, sender))
         if type(message) is AppendEntriesReply:
+            match_index = raft.progress[sender].match_index if sender in raft.progress else 0
             step(sender, message)
             progress = raft.progress.get(sender)
+            known_index = max(match_index, raft.log.durable_index)
+            if (
+                progress is not None
+                and progress.match_index > known_index
+                and sender in raft.voters
+            ):
+                _record_fast_follower(process, run.processes[process])
             active = (
                 progress is None
                 or message.term < raft.term

@@ -104,6 +104,8 @@ class ProcessRecord:
         self.configurations: list[LoggedConfiguration] = []
         #: Index of the newest configuration, and the tick at which this leader appended it.
         self.configured_at = (-1, 0)
+        #: The term, index and tick of the last entry that a voter stored promptly and first.
+        self.outpaced: tuple[int, int, int] = (0, 0, 0)
         #: Term, tick and latest configuration index at the last quorum check.
         self.last_majority_check = (0, 0, 0)
 

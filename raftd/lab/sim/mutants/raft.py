@@ -93,9 +93,9 @@ def _uncertain_votes_count_in_full(original: Any) -> Any:
     )
 
 
-@mutant("leader with a stalled disk stays", RaftState, "is_disk_stalled", seed=3137)
+@mutant("leader with a stalled disk stays", Leader, "_write_deadline_tick", seed=3137)
 def _leader_with_a_stalled_disk_stays(original: Any) -> Any:
-    return property(lambda self: False)
+    return property(lambda self: None)
 
 
 @mutant("time stamps from the wall clock", Leader, "append", seed=351)
