@@ -149,6 +149,7 @@ def describe_problems(
         are_disks_too_small=overload.disk is not None and overload.disk.is_too_small,
         stop_intent=context.stop_intent,
         revoked_count=context.certificates.revoked_count if context.certificates else None,
+        is_lagging=node.is_lagging,
     )
 
 
@@ -176,6 +177,7 @@ def own_status(node: Node, context: ServerContext, http: str) -> PeerStatusReply
             ExpiringCertificate(name, int(left_s))
             for name, left_s in expiring[:_MAX_CLIENT_PROBLEMS]
         ),
+        is_lagging=node.is_lagging,
     )
 
 

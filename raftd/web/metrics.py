@@ -103,6 +103,8 @@ class NodeCollector(Collector):
         yield _histogram("raftd_commit_seconds", text, node.gateway.commit_s)
         text = "Commands per batch submitted by this node."
         yield _histogram("raftd_batch_commands", text, node.gateway.batch_commands)
+        text = "1 while the node cannot keep up with the cluster, and serves no clients."
+        yield _gauge("raftd_lagging", text, node.is_lagging)
         text = "1 while the node is rebuilt because its state differs from that of a majority."
         yield _gauge("raftd_state_diverged", text, node.is_diverged)
         text = "Times that this node has found that its state differs from that of a majority."

@@ -147,6 +147,7 @@ class PeerStatusReply(msgspec.Struct, frozen=True, array_like=True, tag=34):
     max_memory_bytes: Annotated[int | None, Since(8)] = None
     refused_puts: Annotated[tuple[RefusedPuts, ...], Since(11)] = ()
     expiring_certificates: Annotated[tuple[ExpiringCertificate, ...], Since(11)] = ()
+    is_lagging: Annotated[bool, Since(11)] = False
 
 
 class BodyRequest(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):

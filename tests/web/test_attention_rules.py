@@ -354,6 +354,7 @@ def test_schedule_is_reported_after_a_minute_without_its_job():
         ({"memory_bytes": 1_100}, ["critical: The queue uses 100% of the memory limit."]),
         ({"free_bytes": 150 << 20}, ["warning: Disk space is low: 150 MiB are free."]),
         ({"is_low_on_disk": True}, ["critical: Disk space is low: 1,024 MiB are free."]),
+        ({"is_lagging": True}, ["critical: The node cannot keep up with the cluster."]),
     ],
 )
 def test_node_near_a_limit(changes, expected):

@@ -77,6 +77,7 @@ class SafeStop:
             node
             for node, status in others.items()
             if status.leader and status.applied_index >= self._targets[node]
+            if not status.is_lagging
             if not (status.is_disk_full or status.is_diverged or status.stop_intent == "stopping")
         }
         if has_majority(voter_sets, staying):

@@ -87,6 +87,7 @@ class DetailedStatus(w.Status, frozen=True, array_like=True, tag=40):
     are_disks_too_small: bool = False
     stop_intent: w.StopIntent = ""
     revoked_count: int | None = None
+    is_lagging: bool = False
 
     def lacks_revocations(self, others: Iterable[DetailedStatus]) -> bool:
         """Return whether another node refuses more certificates than this node."""
@@ -373,6 +374,11 @@ def _node_warnings(status: DetailedStatus) -> Iterator[str]:
         yield (
             f"{node} is not ready: its state differs from that of a majority, and is being rebuilt "
             "(see `raftd docs repairs states`)"
+        )
+    if status.is_lagging:
+        yield (
+            f"{node} is not ready: it cannot keep up with the cluster, and sends its clients to "
+            "other nodes. Check its disk, network and processor"
         )
     if status.is_disk_full:
         has_jobs = any(status.jobs) or status.blocked_jobs

@@ -366,6 +366,10 @@ def check_node(
     if status is None:
         return [Symptom("node-down", Harm.IMMINENT, "The node is down or unreachable.")]
     found = []
+    if status.is_lagging:
+        text = "The node cannot keep up with the cluster."
+        detail = "It sends its clients to other nodes. Check its disk, network and processor."
+        found.append(Symptom("node-lagging", Harm.IMMINENT, text, detail))
     if status.is_low_on_disk or status.free_bytes < 2 * min_free_disk_bytes:
         text = f"Disk space is low: {status.free_bytes >> 20:,} MiB are free."
         harm = Harm.IMMINENT if status.is_low_on_disk else Harm.AT_RISK

@@ -12,6 +12,7 @@ _MAX_QUOTED_CHARACTERS = 120
 Level = Literal["critical", "warning", "notice"]
 Kind = Literal[
     "node-down",
+    "node-lagging",
     "node-limit",
     "full",
     "no-workers",

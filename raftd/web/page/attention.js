@@ -7,6 +7,7 @@ import { link, mark, noneFound, quiet, tubeAddress } from "./parts.js";
 // text of the link to it.
 const KINDS = {
   "node-down": ["Down"],
+  "node-lagging": ["Lagging"],
   "node-limit": ["Near a limit"],
   full: ["Full", "history", "Show the history"],
   "no-workers": ["No workers", "history", "Show the history"],

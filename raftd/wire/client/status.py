@@ -134,6 +134,7 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     state, while no majority agrees. `are_disks_too_small` means that puts are rejected for lack of
     disk space, and that deleting jobs would not help. `stop_intent` is that of a recent
     `StopIntentRequest`. `revoked_count` is the size of the node's revocation lists, if it uses TLS.
+    `is_lagging` means that the node cannot keep up with the cluster, and serves no clients.
     """
 
     count: int
@@ -156,6 +157,7 @@ class SnapshotFailures(BaseMessage, frozen=True, tag=59):
     are_disks_too_small: Annotated[bool, Since(11)] = False
     stop_intent: Annotated[StopIntent, Since(11)] = ""
     revoked_count: Annotated[int | None, Since(11)] = None
+    is_lagging: Annotated[bool, Since(11)] = False
 
 
 class ScrubRequest(BaseRequest, frozen=True, tag=41):

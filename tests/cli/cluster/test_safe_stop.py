@@ -48,6 +48,7 @@ def can_stop(statuses, view=None, allows_shutdown=False):
         ({"leader": 0}, False),
         ({"is_disk_full": True}, False),
         ({"is_diverged": True}, False),
+        ({"is_lagging": True}, False),
     ],
 )
 def test_voter_counts_only_if_it_can_stand_in(third, expected):

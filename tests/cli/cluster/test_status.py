@@ -99,6 +99,11 @@ def test_config_shows_new_members_and_omits_removed_nodes(monkeypatch):
     assert removed in status._collect(cluster, [removed])
 
 
+def test_lagging_node_is_reported():
+    lagging = status._with_failures(STATUS, SnapshotFailures(0, 0, is_lagging=True))
+    assert "cannot keep up" in render_table(lagging)
+
+
 def test_diverged_and_disputed_states_are_reported():
     diverged = status._with_failures(STATUS, SnapshotFailures(0, 0, is_diverged=True))
     assert "is being rebuilt" in render_table(diverged)
