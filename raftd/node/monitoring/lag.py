@@ -24,6 +24,8 @@ _MAX_LAG_MS = 4_000
 _MAX_FIRST_LAG_MS = 30_000
 #: A node has recovered once it has reached all reports within the first time, for the second time.
 _RECOVERED_LAG_MS, _RECOVERY_MS = 2_000, 5_000
+#: Time without a higher report after which uncommitted entries show that all nodes are waiting.
+_STALL_MS = 1_500
 #: Maximum time that one poll adds, so that a pause of the process does not count.
 _MAX_STEP_MS = 500
 
@@ -43,7 +45,9 @@ class LagMonitor:
         self.is_lagging = False
         #: The reports that this node has not reached, by increasing index.
         self._reports: deque[_Report] = deque()
-        #: A clock that advances only while this node follows a leader.
+        #: The highest reported index, and the monotonic time at which it arrived.
+        self._reported_index = self._reported_ms = 0
+        #: A clock that advances only while this node follows a leader, and the cluster commits.
         self._followed_ms = 0
         self._polled_ms = node.raft.now_ms
         self._recovered_at_ms = 0
@@ -59,10 +63,18 @@ class LagMonitor:
         has_contact = raft.leader != 0 and raft.elapsed_ticks < 2 * raft.election_ticks
         return has_contact and not raft.is_sidelined
 
+    @property
+    def _is_cluster_stalled(self) -> bool:
+        """Whether entries wait for a commit, so that no other node would serve clients faster."""
+        raft = self._node.raft
+        has_uncommitted = raft.log.last_index > max(raft.log.commit_index, self._reported_index)
+        return has_uncommitted and raft.now_ms - self._reported_ms > _STALL_MS
+
     def position_received(self, index: int) -> None:
         """Record that a peer has stored the committed entries up to `index`."""
         reports = self._reports
-        if self._is_following and not (reports and index <= reports[-1].index):
+        if self._is_following and index > self._reported_index:
+            self._reported_index, self._reported_ms = index, self._node.raft.now_ms
             reports.append(_Report(index, self._followed_ms))
             if len(reports) > 1 and self._followed_ms - reports[1].received_ms > _MAX_FIRST_LAG_MS:
                 reports.popleft()  # the next report is overdue too
@@ -73,7 +85,8 @@ class LagMonitor:
         step_ms, self._polled_ms = min(raft.now_ms - self._polled_ms, _MAX_STEP_MS), raft.now_ms
         if not self._is_following:
             return
-        self._followed_ms += step_ms
+        if not self._is_cluster_stalled:
+            self._followed_ms += step_ms
         # A follower applies entries before they are durable, until the leader stops sending more.
         index = min(raft.log.applied_index, raft.log.durable_index)
         while reports and reports[0].index <= index:

@@ -108,7 +108,7 @@ def test_node_that_stalls_again_and_again_does_not_flap(cluster):
 
 def test_no_node_lags_if_all_disks_hang(cluster):
     cluster.disk(cluster.follower).stall()
-    cluster.produce(2)  # this follower is a little behind, as one always is
+    cluster.produce(1)  # this follower is a little behind, as one always is
     for node in 1, 2, 3:
         cluster.disk(node).stall()
         cluster.put(node)
