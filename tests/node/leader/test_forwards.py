@@ -1,9 +1,12 @@
-"""The leader proposes forwarded batches in groups."""
+"""The leader proposes forwarded batches in groups, and each only once."""
 
 from __future__ import annotations
 
+import pytest
+
 from raftd.limits import TICK_MS
 from raftd.raft.messages import AppendEntriesReply
+from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.wire.peer import Forward
 from tests.node.harness import Client, bodies, follower, started
@@ -66,3 +69,24 @@ def test_follower_refuses_batches_immediately():
     cluster[node]._forwards._refuse = lambda to, refusal: refused.append((to, refusal.attempt))
     cluster[node].receive(other, Forward(1, 7, b""))
     assert refused == [(other, 7)]
+
+
+@pytest.mark.parametrize(
+    ("received", "appended"),
+    [
+        ([(7, 0), (7, 1), (7, 2), (7, 0), (7, 1), (7, 2), (7, 3)], 4),
+        ([(7, 1), (7, 3), (7, 2), (7, 3)], 4),
+        ([(7, 2), (7, 1), (7, 2)], 3),
+        ([(7, 0), (7, 1), (8, 0), (8, 1)], 4),
+    ],
+    ids=["copies", "gap", "gap at the start of the term", "new incarnation"],
+)
+def test_leader_drops_only_copies_of_batches_that_take_effect(received, appended):
+    cluster = started()
+    leader, node = cluster[cluster.leader], follower(cluster)
+    before = leader.raft.log.last_index
+    for incarnation, seq in received:
+        payload = c.Batch(node, incarnation, seq, []) if seq else c.OpenGateway(node, incarnation)
+        leader.receive(node, Forward(incarnation, 1, c.encode_payload(payload)))
+    leader._forwards.propose_all()
+    assert leader.raft.log.last_index - before == appended
