@@ -81,7 +81,7 @@ class Reads:
             if now_ms - round_.requested_ms <= self._timeout_ms:
                 continue
             if self._raft.leader:
-                self._rounds[number] = round_._replace(requested_ms=now_ms)
+                self._rounds[number] = _Round(round_.reads, now_ms, round_.serial)
                 self._raft.read_index(number)
             else:
                 self._gateway.await_read_index(self._rounds.pop(number).reads)

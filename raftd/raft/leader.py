@@ -184,13 +184,13 @@ class Leader:
         self._due_index, self._due_tick = index, raft.tick_count - ticks + allowed_ticks
 
     def tick(self, ticks: int) -> None:
-        """Send heartbeats. Step down if the disk is stalled or contact with a majority is lost."""
+        """Send heartbeats. Step down if the disk is too slow or contact with a majority is lost."""
         raft = self._raft
         self.leadership.tick()
         deadline = self._write_deadline_tick
         if deadline is not None and raft.tick_count >= deadline and raft.peers:
-            # R34: heartbeats from a leader that cannot commit would prevent an election. The leader
-            # of a single-node cluster does not step down.
+            # R34: the heartbeats of this leader would prevent the election of a better one. The
+            # leader of a single-node cluster does not step down.
             raft.become(
                 Role.FOLLOWER, 0, "a disk write has taken longer than two election timeouts"
             )

@@ -19,7 +19,7 @@ class RaftConfig(msgspec.Struct, frozen=True):
     """Configuration of Raft on one node.
 
     Each election timeout is chosen randomly from [T, 2T). T is `election_ticks`, or more while
-    elections are slow.
+    the network is slow.
     """
 
     node: int
