@@ -31,7 +31,7 @@ _MAX_STEP_MS = 500
 
 
 class _Report(NamedTuple):
-    index: int
+    stored_index: int
     received_ms: int
 
 
@@ -89,7 +89,7 @@ class LagMonitor:
             self._followed_ms += step_ms
         # A follower applies entries before they are durable, until the leader stops sending more.
         index = min(raft.log.applied_index, raft.log.durable_index)
-        while reports and reports[0].index <= index:
+        while reports and reports[0].stored_index <= index:
             reports.popleft()
         lag_ms = self._followed_ms - reports[0].received_ms if reports and not raft.is_leader else 0
         if lag_ms > _RECOVERED_LAG_MS:
