@@ -40,7 +40,7 @@ test("a worker leaves a node whose disk hangs, and keeps its job", async (t) => 
 
   fs.writeFileSync(path.join(cluster.directory, "hung-2"), "");
   const hungAt = Date.now();
-  // After these entries, the leader sends no more to the node.
+  // These entries fill the leader's window for the node.
   for (let count = 0; count < 300; count++) await healthy.put("filler", { json: count });
   finish();
   await once(worker, "completed");

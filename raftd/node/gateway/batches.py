@@ -276,7 +276,7 @@ class Gateway:
         self._own_commands += self.postponed
         self.postponed.clear()
 
-    def submit_own(self, command: CloseSession | SetAside) -> None:
+    def submit_own(self, command: CloseCommand | SetAside) -> None:
         """Submit a command that has no reply, even if its session closes."""
         self._own_commands.append(command)
 

@@ -7,25 +7,31 @@ node's status stay open.
 
 from __future__ import annotations
 
-from raftd.node.gateway.batches import Gateway
+from collections import deque
+
 from raftd.node.gateway.job_waits import JobWaits
 from raftd.node.gateway.ordered_channel import ChannelState, CommandQueue, OrderedChannel
+from raftd.node.gateway.session_channel import SessionChannel
+from raftd.node.state import NodeState
+from raftd.schema.commands import Detach
 
-#: Established sessions to abandon per second. A detached session expires within seconds, so its
-#: client must not queue behind all others for a handshake with another node.
-_SESSIONS_PER_S = 400
+#: Established sessions to abandon per second, so that the other nodes have time for the handshakes.
+_SESSIONS_PER_S = 250
 #: Maximum time in milliseconds whose share of sessions is abandoned at once.
 _MAX_BURST_MS = 250
 
 
 class Evacuation:
-    """Abandons the sessions that depend on the log."""
+    """Abandons the sessions of `node` that depend on the log."""
 
-    def __init__(self, gateway: Gateway, job_waits: JobWaits) -> None:
-        self._gateway = gateway
+    def __init__(self, node: NodeState, job_waits: JobWaits) -> None:
+        self._node = node
+        self._gateway = node.gateway
         self._job_waits = job_waits
         #: The time at which the next established session may be abandoned.
         self._due_ms = 0.0
+        #: The commands that detach abandoned client sessions, and the times at which they are due.
+        self._detaches: deque[tuple[int, Detach]] = deque()
 
     def advance(self, now_ms: int) -> None:
         """Abandon the next sessions. Call this in each loop iteration, before batches are made.
@@ -39,7 +45,26 @@ class Evacuation:
                     self._gateway.abandon(session)
             elif self._due_ms <= now_ms:
                 self._due_ms += 1_000 / _SESSIONS_PER_S
-                self._gateway.abandon(session)
+                self._abandon(session, now_ms)
+
+    def _abandon(self, session: CommandQueue, now_ms: int) -> None:
+        """Abandon an established session.
+
+        A client session expires soon after it is detached. That is delayed, so that its client has
+        as much time to return as after the failure of a node.
+        """
+        if isinstance(session, SessionChannel):
+            due_ms = now_ms + self._node.machine.settings.session_timeout_ms
+            self._detaches.append((due_ms, session.close_command))
+            self._gateway.forget(session, None)
+            self._gateway.abandoned.append(session)
+        else:
+            self._gateway.abandon(session)
+
+    def poll(self, now_ms: int) -> None:
+        """Detach the client sessions that are due. Call this several times per second."""
+        while self._detaches and self._detaches[0][0] <= now_ms:
+            self._gateway.submit_own(self._detaches.popleft()[1])
 
     def _is_waiting(self, session: CommandQueue) -> bool:
         """Return whether a session waits for its first command, for a read, or for a job's end."""

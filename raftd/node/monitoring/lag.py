@@ -20,7 +20,7 @@ from raftd.node.state import NodeState
 #: Age of a report at which a node that has not reached it lags. The report follows the commit
 #: within a second.
 _MAX_LAG_MS = 4_000
-#: The same for a new process, which has to replay its log and to receive what it has missed.
+#: The limit for a new process, which has to replay its log and to receive the missed entries.
 _MAX_FIRST_LAG_MS = 30_000
 #: A node has recovered once it has reached all reports within the first time, for the second time.
 _RECOVERED_LAG_MS, _RECOVERY_MS = 2_000, 5_000

@@ -157,10 +157,20 @@ def test_workers_leave_gradually_and_receive_no_more_jobs(cluster):
     )
     cluster.put()
     assert cluster.run(6_000, lambda: cluster.lost)
-    assert len(cluster.lost) < 150
-    cluster.run(1_600)
+    assert len(cluster.lost) < 100
+    cluster.run(2_500)
     assert len(cluster.lost) == 600
     assert (leader.machine.gateways[node].waiting, leader.machine.counts.ready) == (0, 1)
+
+
+def test_client_has_as_long_to_return_as_after_the_failure_of_its_node(cluster):
+    node, clients = cluster[cluster.follower], cluster[cluster.leader].machine.clients
+    node.open_client_session(lambda: cluster.lost.append(0), ignore).attach(bytes(16), "worker")
+    cluster.disk(cluster.follower).stall()
+    node.wake()
+    assert cluster.run(6_000, lambda: cluster.lost)
+    assert not cluster.run(9_900, lambda: not clients.sessions)
+    assert cluster.run(500, lambda: not clients.sessions)
 
 
 def test_new_requests_fail_at_once_without_an_effect(cluster):

@@ -82,7 +82,7 @@ def test_clients_leave_a_follower_whose_disk_hangs(tmp_path):
         cluster.hang(hung)
         hung_s = time.monotonic()
         produced = threads.submit(produce, producer, is_done)
-        for _ in range(300):  # the leader sends no more entries to the node after these
+        for _ in range(300):  # these entries fill the leader's window for the node
             healthy.put("filler", "job")
         unseen = {healthy.put("later", "job") for _ in range(2)}  # one for each waiting worker
         wait_for(lambda: all(client.core.address != address for client in clients))
