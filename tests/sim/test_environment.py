@@ -8,12 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.lab.sim.environment.disk import Disk
+from raftd.lab.sim.cluster import SimCluster
+from raftd.lab.sim.environment.disk import Disk, DiskSpeed
 from raftd.lab.sim.environment.network import NetworkConditions, SimNetwork
 from raftd.lab.sim.environment.scheduler import NodeClock, Scheduler
 from raftd.lab.sim.plan import draw
 from raftd.lab.sim.simulation import Simulation
 from raftd.raft.messages import ReadIndex
+from raftd.wire.peer import Forward
 
 
 def test_scheduler_runs_calls_in_order_except_cancelled_ones():
@@ -211,3 +213,35 @@ def test_failed_sync_loses_unwritten_data():
     file.sync()
     disk.crash()
     assert disk.read("d/f") == b"\0"  # the size is known, but the byte is lost
+
+
+def test_long_frame_arrives_in_parts_and_delays_the_next_frame():
+    scheduler, world, one, two = network(NetworkConditions())
+    events = []
+    two.node.partial_message_received = lambda peer: events.append("part")
+    two.node.receive = lambda sender, message: events.append(type(message))
+    world.bytes_per_s[1, 2] = 100_000
+    world.send(one, 2, Forward(1, 1, bytes(100_000)))
+    world.send(one, 2, ReadIndex(1, 1))
+    scheduler.run(scheduler.now_us + 990_000)
+    assert set(events) == {"part"}
+    scheduler.run(scheduler.now_us + 20_000)
+    assert events[-2:] == [Forward, ReadIndex]
+
+
+def test_vote_takes_two_fsyncs_on_a_disk_with_a_speed():
+    cluster, ended = SimCluster(3), []
+    cluster.start(1)
+    cluster.disks[1].speed = DiskSpeed(400_000, 1 << 40)
+    cluster.processes[1].store.update_identity(lambda: ended.append(cluster.scheduler.seconds()))
+    cluster.run(1_000)
+    assert ended == [pytest.approx(0.8, abs=0.01)]
+
+
+def test_fsync_takes_time_by_the_size_of_the_write():
+    disk = Disk()
+    disk.speed = DiskSpeed(1_000, 1 << 20)
+    file = disk.open("file")
+    file.write(0, bytes(1 << 19))
+    file.sync()
+    assert disk.busy_us == 501_000

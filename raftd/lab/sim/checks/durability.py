@@ -13,6 +13,7 @@ from raftd.lab.sim.checks.records import (
     require,
 )
 from raftd.lab.sim.environment.process import Process
+from raftd.limits import Limits
 from raftd.raft.messages import (
     AppendEntriesReply,
     Entry,
@@ -28,6 +29,8 @@ from raftd.wire.peer import FileCheckRequest, Forward, PeerMessage
 
 #: Number of acknowledgements between disk checks, which are expensive.
 _DISK_CHECK_INTERVAL = 50
+#: Limits with which recovery keeps all entries in memory.
+_WHOLE_LOG = Limits(log_memory_bytes=1 << 40)
 
 
 def check_recovery(run: RunRecord, process: Process, record: ProcessRecord) -> None:
@@ -200,8 +203,7 @@ def _read_durable_entries(run: RunRecord, node: int) -> tuple[int, list[Entry]]:
     identity = VoteFile(disk, directory).read() or Identity()
     try:
         snapshot = find_newest(disk, f"{directory}/snap")
-        # With the default limits, recovery keeps all entries of a simulated log in memory.
-        log = SegmentedLog(disk, f"{directory}/log", bytes)
+        log = SegmentedLog(disk, f"{directory}/log", bytes, _WHOLE_LOG)
         on_disk = recover_log(disk, directory, identity, snapshot, log)
         return snapshot.base.index, list(on_disk.newest_entries) if on_disk.contains_base else []
     except CorruptionError as error:

@@ -11,9 +11,10 @@ import errno
 from collections.abc import Callable
 from copy import copy as copy_shallowly
 from random import Random
-from typing import Self
+from typing import NamedTuple, Self
 
 from raftd.errors import DirectoryLocked
+from raftd.lab.sim.environment.scheduler import US
 from raftd.limits import SECTOR_BYTES
 from raftd.storage import log_damage
 from raftd.storage.bodies import BODIES_SUFFIX
@@ -26,6 +27,13 @@ Keep = Callable[[str, int], bool]
 _UNLIMITED = 1 << 50  # bytes
 #: The unit in which file systems allocate space. A file can fill its last block on a full disk.
 _BLOCK_BYTES = 4096
+
+
+class DiskSpeed(NamedTuple):
+    """The duration of an fsync, and the rate at which it stores the data that was written."""
+
+    sync_us: int
+    bytes_per_s: int
 
 
 class NoSpace(OSError):
@@ -89,6 +97,7 @@ class MemoryFile:
         dirty, image.dirty = image.dirty, set()
         self._disk.maybe_inject_fault("sync")
         self._disk.syncs += 1
+        self._disk.charge_sync(len(dirty) * self._disk.sector)
         image.durable.extend(bytes(max(0, len(image.cached) - len(image.durable))))
         size = self._disk.sector
         for start in (sector * size for sector in dirty):
@@ -118,6 +127,10 @@ class MemoryFileSystem:
         self.files: dict[str, _FileContent] = {}
         self.directories: set[str] = set()
         self.syncs = 0
+        #: With None, an operation of the disk thread takes the same time whatever it does.
+        self.speed: DiskSpeed | None = None
+        #: The total duration of all fsyncs at that speed.
+        self.busy_us = 0
         self.fault: Callable[[str], None] = lambda operation: None
         self._locked: set[str] = set()
         #: Files whose removal is not durable yet.
@@ -129,6 +142,10 @@ class MemoryFileSystem:
 
     def maybe_inject_fault(self, operation: str) -> None:
         self.fault(operation)
+
+    def charge_sync(self, size_bytes: int) -> None:
+        if self.speed is not None:
+            self.busy_us += self.speed.sync_us + size_bytes * US // self.speed.bytes_per_s
 
     def crash(self, keep: Keep = keep_nothing) -> None:
         """Simulate a power failure.
@@ -274,6 +291,7 @@ class MemoryFileSystem:
 
     def sync_directory(self, path: str) -> None:
         self.maybe_inject_fault("sync")
+        self.charge_sync(0)
         for name, image in self.files.items():
             if name.startswith(f"{path}/"):
                 image.is_directory_entry_durable = True

@@ -3,6 +3,8 @@
 As with TCP, data arrives in order, in chunks of any size. Unlike with TCP, whole frames can also be
 lost, duplicated or reordered, which Raft must tolerate. A cut link either buffers or drops data. If
 it stays cut for too long, the connection breaks and partially received frames are lost.
+
+A link can have a bandwidth. A long frame then arrives in pieces, and later frames wait behind it.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from typing import Protocol
 
 import msgspec
 
-from raftd.lab.sim.environment.scheduler import Scheduler
+from raftd.lab.sim.environment.scheduler import US, Scheduler
 from raftd.limits import PEER_TCP_TIMEOUT_MS
 from raftd.node.node import Node
 from raftd.wire.frames import FrameDecoder
@@ -24,6 +26,8 @@ from raftd.wire.peer import PeerMessage, Refusal, decode, encode
 _REDIAL_US = (20_000, 1_000_000)
 #: Maximum time until a node detects a broken connection.
 _MAX_DETECTION_US = 20_000
+#: The unit in which data arrives on a link with a bandwidth: the size of a TLS record.
+_PIECE_BYTES = 16 << 10
 
 
 class NetworkHost(Protocol):
@@ -74,6 +78,7 @@ class _Endpoint:
         self.decoder.raise_size_limit()
         self.received_early: list[bytes] = []  # data received before the endpoint was open
         self.sent = 0  # number of chunks sent to this endpoint
+        self.busy_until_us = 0  # time at which the link has carried these chunks
         self.read = 0  # number of chunks read
         self.arrived: dict[int, bytes] = {}  # chunks that arrived out of order
 
@@ -104,6 +109,8 @@ class SimNetwork:
         self.cut: set[tuple[int, int]] = set()
         #: Additional delay on directed links, in microseconds.
         self.extra_delay_us: dict[tuple[int, int], int] = {}
+        #: The bandwidth of directed links. Other links carry any amount of data at once.
+        self.bytes_per_s: dict[tuple[int, int], int] = {}
         #: Given a sender, receiver and message, returns how many copies to deliver. If None,
         #: `conditions` applies.
         self.count_copies: Callable[[int, int, PeerMessage], int] | None = None
@@ -275,6 +282,9 @@ class SimNetwork:
     def _transmit(self, connection: SimConnection, sender: int, to: int, data: bytes) -> None:
         if (sender, to) in self.cut and not self.conditions.holds:
             return
+        if bytes_per_s := self.bytes_per_s.get((sender, to)):
+            self._transmit_at_rate(connection, to, data, bytes_per_s)
+            return
         pieces = [data]
         if (
             self.conditions.split
@@ -288,12 +298,21 @@ class SimNetwork:
             connection.ends[to].sent += 1
             self._schedule_arrival(connection, to, connection.ends[to].sent, piece)
 
-    def _schedule_arrival(
-        self, connection: SimConnection, to: int, number: int, data: bytes
+    def _transmit_at_rate(
+        self, connection: SimConnection, to: int, data: bytes, bytes_per_s: int
     ) -> None:
-        self._scheduler.after(
-            self._delay_us(connection.ends[to].peer, to), self._arrive, connection, to, number, data
-        )
+        end, now_us = connection.ends[to], self._scheduler.now_us
+        for start in range(0, len(data), _PIECE_BYTES):
+            piece = data[start : start + _PIECE_BYTES]
+            end.sent += 1
+            end.busy_until_us = max(end.busy_until_us, now_us) + len(piece) * US // bytes_per_s
+            self._schedule_arrival(connection, to, end.sent, piece, end.busy_until_us - now_us)
+
+    def _schedule_arrival(
+        self, connection: SimConnection, to: int, number: int, data: bytes, wait_us: int = 0
+    ) -> None:
+        delay_us = wait_us + self._delay_us(connection.ends[to].peer, to)
+        self._scheduler.after(delay_us, self._arrive, connection, to, number, data)
 
     def _hold(self, connection: SimConnection, to: int, number: int, data: bytes) -> None:
         connection.buffered.append((to, number, data))

@@ -100,7 +100,8 @@ class World(ABC):
 class SimWorker:
     """The disk thread. Its jobs end in order, and each takes as long as a disk write.
 
-    While the disk is `stalled`, jobs wait.
+    While the disk is `stalled`, jobs wait. If the disk has a speed, a job also takes as long as its
+    fsyncs. They are known only once it has run, so the time passes before it reports its end.
     """
 
     def __init__(self, process: Process) -> None:
@@ -108,6 +109,7 @@ class SimWorker:
         self._process = process
         self._waiting: list[Callable[[], None]] = []
         self._last_due_us = 0
+        self._last_end_us = 0
 
     def run(
         self,
@@ -116,6 +118,8 @@ class SimWorker:
         is_small: bool = False,
     ) -> None:
         process = self._process
+        # Use the scheduler directly, because disk I/O continues while the process is suspended.
+        scheduler = process.world.scheduler
 
         def execute() -> None:
             if not process.alive:
@@ -124,6 +128,7 @@ class SimWorker:
                 self._waiting.append(execute)
                 return
             error: BaseException | None = None
+            busy_us = process.disk.busy_us
             try:
                 job()
             except Interrupted as interrupted:
@@ -131,10 +136,14 @@ class SimWorker:
                 return
             except (OSError, CorruptionError) as raised:
                 error = raised
-            process.call_soon(done, error)
+            start_us = max(scheduler.now_us, self._last_end_us)
+            self._last_end_us = start_us + process.disk.busy_us - busy_us
+            if process.disk.speed is None:
+                process.call_soon(done, error)
+            else:
+                delay_us = self._last_end_us - scheduler.now_us
+                scheduler.after(delay_us, process.call_soon, done, error)
 
-        # Use the scheduler directly, because disk I/O continues while the process is suspended.
-        scheduler = process.world.scheduler
         due_us = scheduler.now_us + process.world.disk_us(process.node_id)
         self._last_due_us = max(due_us, self._last_due_us)
         scheduler.after(self._last_due_us - scheduler.now_us, execute)
@@ -207,6 +216,7 @@ class Process:
     ) -> None:
         self.world = world
         self.node_id = config.node
+        self.disk = disk
         self.alive = True
         self.stopped = False
         self.worker = SimWorker(self)
