@@ -247,14 +247,15 @@ class Raft(RaftState):
         """
         if self._leader is not None:
             self._leader.replication.partial_message_received(sender)
-        elif sender == self.leader and self._follower.is_leader_confirmed:
+        elif self._follower.confirmed_leader == (sender, self.term):
+            self.become(Role.FOLLOWER, sender, f"node {sender} is the leader")  # after a pre-vote
             self.elapsed_ticks = 0
             self._follower.report_receiving()
 
     def link_changed(self, peer: int) -> None:
         """Handle a new or lost connection to `peer`: messages in flight may be lost."""
-        if peer == self.leader:
-            self._follower.is_leader_confirmed = False
+        if peer == self._follower.confirmed_leader[0]:
+            self._follower.confirmed_leader = (0, 0)
         if self._leader is not None:
             self._leader.replication.link_changed(peer)
 

@@ -23,8 +23,8 @@ class Follower:
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
-        #: Whether the leader has sent an AppendEntries on the current connection.
-        self.is_leader_confirmed = False
+        #: The sender and the term of the last AppendEntries, while its connection lasts.
+        self.confirmed_leader = (0, 0)
         # Tick of the last complete message from the leader, or of the last report since then.
         self._contact_tick = 0
 
@@ -60,7 +60,7 @@ class Follower:
             self._refuse(sender, message)
             return
         self._accept_leader(sender, message.term)
-        self.is_leader_confirmed = True
+        self.confirmed_leader = (sender, message.term)
         raft.leader_index = max(raft.leader_index, message.leader_commit, message.prev_log_index)
         raft.clock.leader_clock_received(message.term, message.clock_ms, raft.now_ms)
         if raft.is_installing:

@@ -59,6 +59,11 @@ class FrameDecoder:
         """Whether part of the next frame has been received."""
         return self._body_size is not None or self._buffer.size > 0
 
+    @property
+    def buffered_bytes(self) -> int:
+        """The size of the data that `next_frame` has not returned yet."""
+        return self._buffer.size
+
     def feed(self, data: bytes) -> None:
         """Buffer received bytes. `next_frame` returns the frames."""
         self._buffer.feed(data)

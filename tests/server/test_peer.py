@@ -62,7 +62,7 @@ class FakeNode:
     def link_changed(self, peer: int) -> None:
         self.links.append(peer)
 
-    def partial_message_received(self, peer: int) -> None:
+    def partial_message_received(self, peer: int, size_bytes: int) -> None:
         self.partial.append(peer)
 
 

@@ -70,7 +70,7 @@ class _Node:
     def link_changed(self, peer: int) -> None:
         self.changes += 1
 
-    def partial_message_received(self, peer: int) -> None: ...
+    def partial_message_received(self, peer: int, size_bytes: int) -> None: ...
 
     def receive(self, sender: int, message: ReadIndex) -> None:
         self.got.append(message.context)
@@ -218,7 +218,7 @@ def test_failed_sync_loses_unwritten_data():
 def test_long_frame_arrives_in_parts_and_delays_the_next_frame():
     scheduler, world, one, two = network(NetworkConditions())
     events = []
-    two.node.partial_message_received = lambda peer: events.append("part")
+    two.node.partial_message_received = lambda peer, size_bytes: events.append("part")
     two.node.receive = lambda sender, message: events.append(type(message))
     world.bytes_per_s[1, 2] = 100_000
     world.send(one, 2, Forward(1, 1, bytes(100_000)))

@@ -110,7 +110,7 @@ class PeerProtocol(Protocol):
                     self._peers.message_received(self.peer)
                     self._peers.node.receive(self.peer, message)
             if self._state is _OPEN and self._decoder.is_in_frame:
-                self._peers.node.partial_message_received(self.peer)
+                self._peers.node.partial_message_received(self.peer, self._decoder.buffered_bytes)
         except FrameError as error:
             self._refuse(Refusal(RefusalCode.INVALID_MESSAGE, str(error)))
 

@@ -367,7 +367,7 @@ class SimNetwork:
             if not end.process.alive:
                 return
         if end.decoder.is_in_frame:
-            end.process.node.partial_message_received(end.peer)
+            end.process.node.partial_message_received(end.peer, end.decoder.buffered_bytes)
 
     # -- partitions ---------------------------------------------------------------------------
 
