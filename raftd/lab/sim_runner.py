@@ -23,8 +23,9 @@ from raftd.errors import UNDECODABLE, CommandRefused
 from raftd.lab.sim import mutants
 from raftd.lab.sim import plan as swarm
 from raftd.lab.sim.auto_membership import plan as slots
+from raftd.lab.sim.lasting import plan as lasting
 from raftd.lab.sim.minimise import minimise
-from raftd.lab.sim.mutants.focus import GENERAL
+from raftd.lab.sim.mutants.focus import GENERAL, LastingFocus
 from raftd.lab.sim.plan import Event, SimOptions, SimPlan, describe
 from raftd.lab.sim.seed import SeedOutcome, SeedRun
 
@@ -41,9 +42,11 @@ def apply_mutant(mutant: str | None) -> AbstractContextManager[None]:
     return mutants.applied(mutant) if mutant is not None else nullcontext()
 
 
-def run_seed(seed: int, mutant: str | None = None, has_slots: bool = False) -> SeedOutcome:
+def run_seed(
+    seed: int, mutant: str | None = None, has_slots: bool = False, is_lasting: bool = False
+) -> SeedOutcome:
     """Run the simulation for `seed`, optionally with a mutant applied."""
-    return _run_plan(create_plan(seed, has_slots, mutant), mutant)
+    return _run_plan(create_plan(seed, has_slots, mutant, is_lasting), mutant)
 
 
 def _run_plan(plan: SimPlan, mutant: str | None) -> SeedOutcome:
@@ -76,7 +79,9 @@ def _generate_plans(mutant: str) -> Iterator[SimPlan]:
             yield plan
 
 
-def run_seeds(start: int, count: int, jobs: int, has_slots: bool, console: Console) -> bool:
+def run_seeds(
+    start: int, count: int, jobs: int, has_slots: bool, is_lasting: bool, console: Console
+) -> bool:
     """Run seeds in `jobs` processes. Return whether all invariants held."""
     start_s = time.monotonic()
     outcomes = []
@@ -84,7 +89,9 @@ def run_seeds(start: int, count: int, jobs: int, has_slots: bool, console: Conso
         seeds = range(start, start + count)
         batches = (seeds[at : at + _BATCH_SEEDS] for at in range(0, count, _BATCH_SEEDS))
         futures = chain.from_iterable(
-            as_completed([pool.submit(run_seed, seed, None, has_slots) for seed in batch])
+            as_completed(
+                [pool.submit(run_seed, seed, None, has_slots, is_lasting) for seed in batch]
+            )
             for batch in batches
         )
         for future in track(futures, "seeds", count, console=console, transient=True):
@@ -100,6 +107,7 @@ def run_seeds(start: int, count: int, jobs: int, has_slots: bool, console: Conso
         console.print(
             f"[red]{len(failed)} seeds failed.[/] To replay one: raftd sim --seed {failed[0]} "
             f"--trace{' --auto-membership' if has_slots else ''}"
+            f"{' --lasting-fault' if is_lasting else ''}"
         )
     return not failed
 
@@ -167,13 +175,18 @@ def load_plan(path: Path) -> SimPlan:
         raise CommandRefused(f"{path} is not a valid plan: {error}") from None
 
 
-def create_plan(seed: int, has_slots: bool = False, mutant: str | None = None) -> SimPlan:
+def create_plan(
+    seed: int, has_slots: bool = False, mutant: str | None = None, is_lasting: bool = False
+) -> SimPlan:
     """Generate the simulation plan for a seed, with or without automatic membership.
 
-    If `mutant` has a focus, the plan follows it.
+    With `is_lasting`, it has only the phase with a lasting fault. If `mutant` has a focus, the plan
+    follows it.
     """
     if mutant in mutants.FOCUSES and not has_slots:
         return mutants.FOCUSES[mutant].create_plan(seed)
+    if is_lasting:
+        return lasting.create_plan(seed)
     draw, plan = (slots.draw, slots.plan) if has_slots else (swarm.draw, swarm.plan)
     options = draw(seed)
     return SimPlan(options, plan(options))
@@ -233,6 +246,10 @@ def _minimise(
 
 #: Mutants that the simulator must detect. Tests cover the rest.
 SEED_MUTANTS = [name for name in mutants.MUTANTS if name not in mutants.BY_TESTS]
+#: Mutants that only the phase with a lasting fault detects.
+LASTING_MUTANTS = [
+    name for name, focus in mutants.FOCUSES.items() if isinstance(focus, LastingFocus)
+]
 #: Mark a violation caused by an outdated mutant: a signature or an attribute no longer matches.
 _OUTDATED = ("TypeError(", "AttributeError(")
 

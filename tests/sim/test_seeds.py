@@ -293,6 +293,7 @@ def test_replay_is_independent_of_hash_seed(seed):
         (["--seed", "3", "--mutants"], "cannot be combined with --mutants"),
         (["--seed", "3", "--jobs", "2"], "cannot be combined with --jobs"),
         (["--mutants", "--start", "4"], "which start with seed 1"),
+        (["--lasting-fault", "--auto-membership"], "--lasting-fault cannot be combined"),
     ],
 )
 def test_conflicting_options_are_rejected(options, reason):

@@ -32,6 +32,11 @@ from raftd.cli.support.output import create_console
     is_flag=True,
     help="Simulate automatic membership, with faults of volumes and DNS.",
 )
+@click.option(
+    "--lasting-fault",
+    is_flag=True,
+    help="Run only the phase in which one fault lasts, such as a slow disk or link.",
+)
 @click.option("--trace", is_flag=True, help="Print each event of the seed or plan.")
 @click.option(
     "--plan",
@@ -60,6 +65,7 @@ def sim(
     jobs: int,
     seed: int | None,
     auto_membership: bool,
+    lasting_fault: bool,
     trace: bool,
     plan: Path | None,
     minimise: bool,
@@ -95,22 +101,29 @@ def sim(
         raise click.UsageError("--mutant cannot be combined with --mutants or --plan")
     if auto_membership and plan is not None:
         raise click.UsageError("--auto-membership cannot be combined with --plan")
+    if lasting_fault and (auto_membership or plan is not None or mutant is not None):
+        raise click.UsageError(
+            "--lasting-fault cannot be combined with --auto-membership, --plan or --mutant"
+        )
     if mutant is not None and mutant not in MUTANTS:
         raise click.UsageError(
             f"mutant {mutant!r} does not exist; see raftd/lab/sim/mutants/ for the names"
         )
     console = create_console()
     if seed is not None:
-        created = simulations.create_plan(seed, auto_membership or mutant in WITH_SLOTS, mutant)
+        has_slots = auto_membership or mutant in WITH_SLOTS
+        created = simulations.create_plan(seed, has_slots, mutant, lasting_fault)
         with simulations.apply_mutant(mutant):
             is_ok = simulations.replay(created, trace, minimise, save, console)
     elif plan is not None:
         is_ok = simulations.replay(simulations.load_plan(plan), trace, minimise, save, console)
+    elif mutants and lasting_fault:
+        is_ok = simulations.run_mutants(simulations.LASTING_MUTANTS, seeds, jobs, console)
     elif mutants:
         names = [n for n in simulations.SEED_MUTANTS if n in WITH_SLOTS or not auto_membership]
         is_ok = simulations.run_mutants(names, seeds, jobs, console)
     elif mutant is not None:
         is_ok = simulations.run_mutants([mutant], seeds, jobs, console)
     else:
-        is_ok = simulations.run_seeds(start, seeds, jobs, auto_membership, console)
+        is_ok = simulations.run_seeds(start, seeds, jobs, auto_membership, lasting_fault, console)
     raise SystemExit(0 if is_ok else 1)

@@ -15,6 +15,7 @@ import msgspec
 
 from raftd.jobs.step_budget import COSTS, Costs
 from raftd.lab.sim.environment.network import NetworkConditions
+from raftd.limits import MAX_JOB_BYTES
 from raftd.schema.levels import FEATURE_LEVEL
 
 #: Duration of the fault phase in milliseconds, and number of client requests during that time.
@@ -99,6 +100,15 @@ class Event(msgspec.Struct, frozen=True):
     numbers: tuple[int, ...]
 
 
+class LastingFault(msgspec.Struct, frozen=True):
+    """A fault that does not end (`lasting/`). A slow disk or link has the given speed."""
+
+    kind: str
+    hits_leader: bool = False
+    sync_ms: int = 0
+    bytes_per_s: int = 0
+
+
 class SimOptions(msgspec.Struct, frozen=True):
     """The options generated from a seed. Saved plans depend on the encoded field names."""
 
@@ -144,6 +154,11 @@ class SimOptions(msgspec.Struct, frozen=True):
     alters_state: bool = False
     #: Whether session clients request silence limits, and stall.
     has_stalls: bool = False
+    max_job_bytes: int = MAX_JOB_BYTES
+    #: The only fault of a run that consists of the last phase (`lasting/`).
+    lasting_fault: LastingFault | None = None
+    #: Whether that phase follows the other phases, with the fault that the seed selects.
+    ends_with_lasting_fault: bool = False
 
     def find_memory_limit(self, node: int) -> int:
         return self.max_memory_bytes if node % 2 else self.max_memory_bytes * 3 // 2
@@ -369,6 +384,7 @@ def draw(seed: int) -> SimOptions:
         age=age,
         alters_state=seed % 3 == 0,
         has_stalls=Random(f"stalls {seed}").random() < 0.4,
+        ends_with_lasting_fault=seed % 4 == 2,
     )
     if options.sessions and seed % 4 == 1:
         return msgspec.structs.replace(options, users="plaintext" if seed % 8 == 1 else "tls")

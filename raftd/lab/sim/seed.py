@@ -2,11 +2,12 @@
 
 For twenty simulated seconds, the seed's plan injects faults and sends requests, and invariants are
 checked after every step. The faults then stop, and the cluster must recover
-(`checks/final/convergence.py`).
+(`checks/final/convergence.py`). Some seeds end with a phase in which one fault lasts (`lasting/`).
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from traceback import format_exception
 
 import msgspec
@@ -17,6 +18,8 @@ from raftd.lab.sim.checks import Violation
 from raftd.lab.sim.checks.final.convergence import ConvergenceCheck
 from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.faults import inject
+from raftd.lab.sim.lasting import plan as lasting
+from raftd.lab.sim.lasting.run import run_with_lasting_fault
 from raftd.lab.sim.plan import FAULT_MS, Event, SimOptions
 from raftd.lab.sim.simulation import Simulation
 
@@ -49,6 +52,7 @@ class SeedRun:
         )
         self._options = options
         self._events = events
+        self._keep_trace = keep_trace
 
     @property
     def trace(self) -> list[str]:
@@ -56,10 +60,28 @@ class SeedRun:
 
     def run(self) -> SeedOutcome:
         """Run the simulation. Return its outcome, even after an error."""
+        outcome = self._run_cluster()
+        if self._options.ends_with_lasting_fault and not outcome.violation:
+            self._add_last_phase(outcome)
+        return outcome
+
+    def _add_last_phase(self, outcome: SeedOutcome) -> None:
+        """Run the phase with a lasting fault. The totals and the hash remain those of the plan."""
+        plan = lasting.create_plan(self._options.seed)
+        run = SeedRun(plan.options, plan.events, self._keep_trace)
+        last = run.run()
+        self._simulation.note("starting a new cluster for the lasting fault")
+        self.trace.extend(run.trace)
+        outcome.violation = last.violation
+        outcome.faults = dict(Counter(outcome.faults) + Counter(last.faults))
+
+    def _run_cluster(self) -> SeedOutcome:
         simulation, violation = self._simulation, ""
         try:
             if isinstance(simulation, SlotWorld):
                 run_with_slots(simulation, self._events)
+            elif self._options.lasting_fault is not None:
+                run_with_lasting_fault(simulation, self._options.lasting_fault, self._events)
             else:
                 _run(simulation, self._events)
         except Violation as error:

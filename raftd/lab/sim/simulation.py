@@ -25,7 +25,7 @@ from raftd.lab.sim.environment.scheduler import US_PER_MS
 from raftd.lab.sim.model.queue import Model
 from raftd.lab.sim.plan import BUDGETS, SimOptions
 from raftd.lab.sim.traced import RunTotals, TracedWorld
-from raftd.limits import MAX_JOB_BYTES, MIN_FREE_DISK_BYTES, TICK_MS, Limits
+from raftd.limits import MIN_FREE_DISK_BYTES, TICK_MS, Limits
 from raftd.node.config import NodeConfig
 from raftd.node.wall_clock import BootClock
 from raftd.raft.ready import NO_BASE, Persist
@@ -230,7 +230,7 @@ class Simulation(TracedWorld):
             _CLUSTER,
             options.election_timeout_ms,
             options.heartbeat_ms,
-            Settings(MAX_JOB_BYTES, options.session_timeout_ms),
+            Settings(options.max_job_bytes, options.session_timeout_ms),
             options.snapshot_log_bytes,
             min_free_disk_bytes=0 if options.has_small_disks else MIN_FREE_DISK_BYTES,
             level=self.levels.setdefault(node, max(self.levels.values())),

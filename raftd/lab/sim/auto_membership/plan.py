@@ -44,6 +44,7 @@ def draw(seed: int) -> SimOptions:
     return replace(
         options,
         has_slots=True,
+        ends_with_lasting_fault=False,
         nodes=nodes,
         spares=spares,
         faults=faults,

@@ -22,6 +22,7 @@ The invariants are checked in these modules, and in those that they call:
 - `final/altered_state.py`: I58
 - `final/turns.py`: I53, I64
 - `waits.py`: I46
+- `raftd/lab/sim/lasting/`: I66-I70
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ neither sends nor receives.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 from typing import Annotated, Any, Literal, Protocol, get_args, get_origin
@@ -33,6 +33,7 @@ from raftd.lab.sim.plan import SimOptions
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.node.gateway.session_channel import SessionChannel
 from raftd.node.gateway.silence import SilenceTimer, to_limit_s
+from raftd.node.monitoring.members import describe_members
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -112,7 +113,14 @@ class SessionWorld(Protocol):
 class SimSession:
     """A simulated session client. All its choices are derived from `Event.numbers`."""
 
-    def __init__(self, world: SessionWorld, number: int, tubes: int, jobs: list[int]) -> None:
+    def __init__(
+        self,
+        world: SessionWorld,
+        number: int,
+        tubes: int,
+        jobs: list[int],
+        addresses: Sequence[tuple[str, int]] = (("node", 1),),
+    ) -> None:
         self.calls: list[RecordedCall] = []
         self.is_ending = self.is_ended = False
         self.checks = world.checks
@@ -127,7 +135,7 @@ class SimSession:
         #: Schedules that are being removed.
         self._removing: set[str] = set()
         self._random = Random(f"session {number}")
-        self.core = Core([("node", 1)], f"session {number}", self._random, Retry())
+        self.core = Core(list(addresses), f"session {number}", self._random, Retry())
         if self.has_stalls:
             self.core.silence_ms = _SILENCE_LIMITS_MS[number % len(_SILENCE_LIMITS_MS)]
         self._stalled_until_us = 0
@@ -522,13 +530,17 @@ class SimSession:
         if not self.core.tick(self._now_s):
             self.break_connection()
         if self._connection is None and self.core.wants_connection(self._now_s):
-            process = self._world.choose_process(self._random.randrange(1 << 30))
+            process = self._dial()
             if process is not None and process.node.supports_client_sessions:
                 self._connection = _Connection(
                     self, process, partial(self._world.scheduler.after, 0), self._choose_login()
                 )
                 self.core.connected(self._now_s)
         self._flush()
+
+    def _dial(self) -> Process | None:
+        """Return the process that a connection attempt reaches: any, as with a load balancer."""
+        return self._world.choose_process(self._random.randrange(1 << 30))
 
     def _choose_login(self) -> Login | None:
         """Return the credentials for a new connection. After the faults, they have all rights."""
@@ -725,6 +737,8 @@ class _Connection:
                 self._open_reads().find(request, self._send_reply)
             elif isinstance(request, w.PingRequest):
                 self._send_reply(w.Answer(request.id, 0, w.Done()))
+            elif isinstance(request, w.MembersRequest) and self._owner.core.nodes.has_others:
+                self._send_reply(w.Answer(request.id, 0, describe_members(node)))
         node.wake()
 
     def _open_reads(self) -> JobReads:
@@ -738,7 +752,7 @@ class _Connection:
                 w.AttachedHello(
                     "sim",
                     self.process.node_id,
-                    65_535,
+                    self.process.node.max_job_size,
                     reply.session,
                     reply.epoch,
                     reply.last_id,

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from raftd.lab.sim.environment.network import NetworkConditions
+from raftd.lab.sim.lasting import plan as lasting
 from raftd.lab.sim.model.policies import EXAMPLES
 from raftd.lab.sim.plan import (
     CONTROL_VERBS,
@@ -81,6 +82,15 @@ class Focus(NamedTuple):
         machines = options.nodes + options.spares
         options = replace(options, clock_rates=(1.0,) * machines, wall_offsets_s=(0,) * machines)
         return SimPlan(options, sorted(events, key=lambda event: event.at_ms))
+
+
+class LastingFocus(NamedTuple):
+    """The kind of lasting fault that the mutant needs."""
+
+    kind: str
+
+    def create_plan(self, seed: int) -> SimPlan:
+        return lasting.create_plan(seed, [self.kind])
 
 
 #: A little of everything. It detects most mutants in a fraction of the time of an ordinary seed.

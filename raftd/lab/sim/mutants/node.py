@@ -7,20 +7,23 @@ from typing import Any
 import msgspec
 
 from raftd.jobs.machine import StateMachine
-from raftd.lab.sim.mutants.focus import Focus
+from raftd.lab.sim.mutants.focus import Focus, LastingFocus
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.node.gateway.batches import Gateway
 from raftd.node.gateway.ordered_channel import OrderedChannel, Read
+from raftd.node.leader.forwards import ForwardProposals
 from raftd.node.leader.proposals import LeaderProposals
 from raftd.node.leader.schedules import ScheduleProposals
 from raftd.node.linearizable_reads import Reads
 from raftd.node.monitoring.job_events import JobEventBuffer
+from raftd.node.monitoring.lag import LagMonitor
 from raftd.node.node import Node
 from raftd.node.peers.admission import Admission
 from raftd.node.peers.rollback_detection import Positions
+from raftd.node.peers.slow_links import SlowLinks
 from raftd.node.replica import Replica
 from raftd.node.wall_clock import SystemClocks
-from raftd.raft.messages import Entry
+from raftd.raft.messages import Entry, EntryKind
 from raftd.raft.ready import Ready
 from raftd.schema import commands as c
 from raftd.wire.peer import Refusal
@@ -281,3 +284,41 @@ def _feature_level_raised_early(original: Any) -> Any:
 @mutant("memory limits of followers ignored", Positions, "find_memory_limit", seed=26)
 def _memory_limits_of_followers_ignored(original: Any) -> Any:
     return lambda self: c.MemoryLimit(self._node.config.max_memory_bytes, self._node.config.node)
+
+
+@mutant("slow batches copied", Gateway, "_is_overdue", focus=LastingFocus("all links slow"))
+def _resend_ignores_size(original: Any) -> Any:
+    return lambda self, now_ms: now_ms >= self._resend_at_ms
+
+
+@mutant("slow batches copied", ForwardProposals, "_append_once")
+def _copies_appended(original: Any) -> Any:
+    return lambda self, sender, payload: self._raft.propose([(EntryKind.BATCH, payload)])
+
+
+@mutant("lagging node keeps its clients", LagMonitor, "poll", focus=LastingFocus("hung disk"))
+def _lag_not_noticed(original: Any) -> Any:
+    return lambda self: None
+
+
+@mutant(
+    "node lags although all disks are slow",
+    LagMonitor,
+    "poll",
+    focus=LastingFocus("all disks slow"),
+)
+def _lag_is_absolute(original: Any) -> Any:
+    def poll(self: LagMonitor) -> None:
+        self.is_lagging = self._node.raft.is_disk_stalled
+
+    return poll
+
+
+@mutant(
+    "leader with slow links stays",
+    SlowLinks,
+    "is_contact",
+    focus=LastingFocus("slow links of one node"),
+)
+def _slow_message_is_contact(original: Any) -> Any:
+    return lambda self, peer, size_bytes, now_ms: True

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.lab.sim.mutants.focus import Focus
+from raftd.lab.sim.mutants.focus import Focus, LastingFocus
 from raftd.lab.sim.mutants.registry import mutant
 from raftd.raft.election import Election
 from raftd.raft.follower import Follower
@@ -472,3 +472,36 @@ def _transfer_counts_as_a_full_disk(original: Any) -> Any:
         return False if value is None and is_sending else value
 
     return property(has_space)
+
+
+_SLOW_LINKS, _SLOW_DISKS = LastingFocus("all links slow"), LastingFocus("all disks slow")
+
+
+@mutant("long message is no contact", Replication, "partial_message_received", focus=_SLOW_LINKS)
+@mutant("long message is no contact", Follower, "report_receiving")
+def _long_message_is_no_contact(original: Any) -> Any:
+    return lambda self, *peer: None
+
+
+@mutant(
+    "leader steps down although all disks are slow",
+    Leader,
+    "_write_deadline_tick",
+    focus=_SLOW_DISKS,
+)
+def _fixed_write_deadline(original: Any) -> Any:
+    def find_deadline(self: Leader) -> int | None:
+        oldest = self._raft.writes.oldest_tick
+        return None if oldest is None else oldest + 2 * self._raft.election_ticks
+
+    return property(find_deadline)
+
+
+@mutant("election times out while votes are stored", Election, "is_storing_vote", focus=_SLOW_DISKS)
+def _stored_votes_not_awaited(original: Any) -> Any:
+    return property(lambda self: False)
+
+
+@mutant("election times out while votes are stored", Election, "_resume_candidacy")
+def _late_votes_ignored(original: Any) -> Any:
+    return lambda self, voter: None

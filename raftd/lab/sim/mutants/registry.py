@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftd.jobs import state
 from raftd.jobs.levels.rules import Rules
-from raftd.lab.sim.mutants.focus import Focus
+from raftd.lab.sim.mutants.focus import Focus, LastingFocus
 
 #: Returns the replacement for an attribute, given its original value.
 Make = Callable[[Any], Any]
@@ -32,7 +32,7 @@ BY_TESTS: set[str] = set()
 #: Seeds to try first for hard-to-detect mutants.
 LIKELY_SEEDS: dict[str, int] = {}
 #: The plans to run instead of ordinary seeds, for mutants that few of those detect.
-FOCUSES: dict[str, Focus] = {}
+FOCUSES: dict[str, Focus | LastingFocus] = {}
 #: Mutants that are detected by runs with automatic membership.
 WITH_SLOTS: set[str] = set()
 
@@ -43,7 +43,7 @@ def mutant(
     attribute: str,
     *,
     seed: int = 0,
-    focus: Focus | None = None,
+    focus: Focus | LastingFocus | None = None,
     detected_by_simulator: bool = True,
     has_slots: bool = False,
 ) -> Callable[[Make], Make]:

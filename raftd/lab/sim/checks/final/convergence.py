@@ -76,6 +76,25 @@ def _find_stalled_schedules(leader: Process) -> list[str]:
     ]
 
 
+def check_history(sim: Simulation) -> None:
+    """Check the clients' requests and replies against the committed log. Raises Violation."""
+    checks = sim.checks
+    batches = checks.model.batches
+    if len(set(batches)) != len(batches):
+        raise Violation("I15: a batch took effect twice")
+    entries = [
+        history.LogEntry(
+            entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
+        )
+        for entry in checks.new_entries
+    ]
+    verdict = history.check(entries, sim.calls, sim.create_model(), checks.withheld)
+    if verdict.problems:
+        raise Violation(f"history check failed: {verdict.problems[0]}")
+    if not verdict.is_conclusive:
+        sim.count_event("(inconclusive history: too many unanswered requests)")
+
+
 class ConvergenceCheck:
     """The last phase of a run, in which the cluster must recover."""
 
@@ -503,20 +522,7 @@ class ConvergenceCheck:
             check_drains(process.node.machine, self._sim.options.seed)
             check_pipelines(process.node.machine, self._sim.options.seed)
             check_turns(process.node.machine, self._sim.options.seed)
-        batches = checks.model.batches
-        if len(set(batches)) != len(batches):
-            raise Violation("I15: a batch took effect twice")
-        entries = [
-            history.LogEntry(
-                entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
-            )
-            for entry in checks.new_entries
-        ]
-        verdict = history.check(entries, self._sim.calls, self._sim.create_model(), checks.withheld)
-        if verdict.problems:
-            raise Violation(f"history check failed: {verdict.problems[0]}")
-        if not verdict.is_conclusive:
-            self._sim.count_event("(inconclusive history: too many unanswered requests)")
+        check_history(self._sim)
         if self._sim.options.has_small_disks and self._is_majority(self._alive):
             check_full_disks(self._sim, list(self._alive))
         if checks.damaged_files and self._is_majority(self._alive):
