@@ -18,9 +18,9 @@ from raftd.daemon.service import RaftdService
 from raftd.errors import ConfigError, StorageError
 from raftd.server.health import HealthFactory
 from raftd.server.membership.newcomer_service import JoiningNode
-from raftd.server.network import listen_tcp
 from raftd.server.runtime.available_memory import limit_thread_memory
 from raftd.server.runtime.periodic import repeat
+from raftd.server.runtime.ports import listen_tcp
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity
 from raftd.system import systemd

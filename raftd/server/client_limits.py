@@ -1,20 +1,23 @@
 """Process-wide limits on the number of clients and on their share of each reactor iteration.
 
 `connection.py` limits individual connections. All clients share CLIENT_BUDGET_MS per iteration.
-When that budget is exhausted, connections are queued for later iterations. Between iterations, the
-node handles ticks and peer messages, so that client load cannot depose a leader.
+When that budget is exhausted, connections are queued for later iterations. New clients get the time
+that connected clients leave. Between iterations, the node handles ticks and peer messages, so that
+client load cannot depose a leader.
 """
 
 from __future__ import annotations
 
 import select
 from collections import Counter, OrderedDict
+from collections.abc import Callable
 from typing import Protocol
 
 from twisted.logger import Logger
 
 from raftd.common.addresses import is_loopback
 from raftd.common.clock import Clock, DelayedCall
+from raftd.limits import CLIENT_BUDGET_MS
 from raftd.server.reply_budget import ReplyBudget, ReplyConnection
 from raftd.server.runtime.reactor import find_call_soon
 from raftd.server.runtime.sockets import SocketTransport, source_key
@@ -30,8 +33,6 @@ MAX_REFUSAL_SOURCES = 100
 #: required. This is long enough to enter a token manually.
 LOGIN_TIMEOUT_S = 30.0
 
-#: Milliseconds of each reactor iteration that can be spent on client requests.
-CLIENT_BUDGET_MS = 10
 #: Descriptors that clients cannot use. They are reserved for the log, listeners and peer
 #: connections. A node that cannot open its next log segment must stop.
 RESERVED_DESCRIPTORS = 256
@@ -140,6 +141,7 @@ class ConnectionLimiter:
         self._last_refused_host: str | None = None
         self._is_full = False  # whether reaching the limit has been logged
         self._waiting: OrderedDict[LimitedConnection, None] = OrderedDict()
+        self._after_clients: list[Callable[[], None]] = []
         self._paused: OrderedDict[LimitedConnection, None] = OrderedDict()
         #: Unauthenticated connections and when each was opened or last sent a request, oldest
         #: first.
@@ -307,6 +309,11 @@ class ConnectionLimiter:
             self._slice_ends_s = self._clock.seconds()
             self._call_soon(self._resume_waiting)
 
+    def call_after_clients(self, call: Callable[[], None]) -> None:
+        """Call a function once connected clients have had their turn in this iteration."""
+        self._after_clients.append(call)
+        self.has_time_budget(self._clock.seconds())  # starts a slice, whose end runs the call
+
     def forget(self, connection: LimitedConnection) -> None:
         """Stop tracking a closed connection."""
         self._waiting.pop(connection, None)
@@ -315,7 +322,14 @@ class ConnectionLimiter:
     def _resume_waiting(self) -> None:
         """Resume waiting connections before new data is read. Connections with more requests go to
         the back of the queue."""
-        self._slice_ends_s = None
+        calls, self._after_clients = self._after_clients, []
+        try:
+            for call in calls:
+                call()
+        finally:
+            self._slice_ends_s = None
+        if self._after_clients:
+            self.has_time_budget(self._clock.seconds())
         for _ in range(len(self._waiting)):
             if not self.has_time_budget(self._clock.seconds()):
                 break

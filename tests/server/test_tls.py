@@ -34,7 +34,8 @@ from raftd.pki.authority import (
 )
 from raftd.pki.certificate_loader import Certificates
 from raftd.server.client_limits import ConnectionLimiter
-from raftd.server.tls.listener import MAX_HANDSHAKES, MAX_PEER_HANDSHAKES, SecureListener
+from raftd.server.tls.handshake_queue import MAX_WAITING
+from raftd.server.tls.listener import MAX_FIRST_FLIGHT_BYTES, MAX_PEER_HANDSHAKES, SecureListener
 from raftd.server.tls.transport import find_remote_uris
 from tests.server.harness import MemoryTransport
 
@@ -102,7 +103,7 @@ class TlsListenerTests(SynchronousTestCase):
         self.factory = EchoFactory()
 
     def listener(self, mode: TlsMode = TlsMode.REQUIRED) -> SecureListener:
-        limiter = ConnectionLimiter(self.clock, 2_000)
+        limiter = ConnectionLimiter(self.clock, 10_000)
         return SecureListener(
             "line", self.factory, self.certificates.client_context, mode, self.clock, limiter
         )
@@ -153,6 +154,7 @@ class TlsListenerTests(SynchronousTestCase):
         self.assertEqual(self.factory.received[1:], [b"hello"])
         transport.lose()
         self.assertEqual(self.factory.received[2:], ["lost"])
+        self.clock.advance(0)  # the end of the iteration
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def revoke(self, certificate: x509.Certificate) -> None:
@@ -241,7 +243,7 @@ class TlsListenerTests(SynchronousTestCase):
 
     def test_oldest_handshakes_are_closed_at_limit(self) -> None:
         listener = self.listener()
-        connections = [self.connect(listener) for _ in range(MAX_HANDSHAKES + 3)]
+        connections = [self.connect(listener) for _ in range(MAX_WAITING + 3)]
         self.assertEqual(
             [connection.disconnecting for connection in connections[:4]], [True, True, True, False]
         )
@@ -249,6 +251,28 @@ class TlsListenerTests(SynchronousTestCase):
         for connection in connections:
             connection.lose()
         self.assertEqual(self.clock.getDelayedCalls(), [])
+
+    def connect_to_busy_node(self, mode: TlsMode) -> Transport:
+        """Return a connection whose handshake waits for its turn."""
+        listener = self.listener(mode)
+        self.patch(listener._queue, "request_turn", lambda connection: None)
+        transport = self.connect(listener)
+        transport.receive(b"\x16\x03\x01")
+        return transport
+
+    def test_wait_for_a_turn_has_a_longer_timeout_than_the_handshake(self) -> None:
+        transport = self.connect_to_busy_node(TlsMode.ACCEPT)
+        self.clock.advance(CLIENT_HELLO_TIMEOUT_S - 0.1)
+        self.assertFalse(transport.disconnecting)
+        self.clock.advance(0.2)
+        self.assertEqual((transport.disconnecting, self.factory.received), (True, []))
+
+    def test_data_before_the_turn_is_limited(self) -> None:
+        transport = self.connect_to_busy_node(TlsMode.REQUIRED)
+        transport.receive(bytes(MAX_FIRST_FLIGHT_BYTES - 3))
+        self.assertFalse(transport.disconnecting)
+        transport.receive(b"x")
+        self.assertTrue(transport.disconnecting)
 
     def test_plain_text_is_accepted_depending_on_mode(self) -> None:
         refused = self.connect(self.listener())
@@ -284,6 +308,7 @@ class TlsListenerTests(SynchronousTestCase):
                 if piece:
                     transport.receive(bytes(piece))
             transport.lose()
+        self.clock.advance(0)  # the end of the iteration
         self.assertEqual((self.factory.received, self.clock.getDelayedCalls()), ([], []))
 
 

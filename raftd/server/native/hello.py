@@ -52,6 +52,7 @@ class HelloProtocol(ClientConnection):
         super().__init__(factory, host)
         self._decoder = FrameDecoder()
         self._greeted = False
+        self._wants_session = False
         self._hello_timeout: DelayedCall | None = None
         self._level = 0  # the feature level that the client supports
 
@@ -63,6 +64,13 @@ class HelloProtocol(ClientConnection):
         super().connectionLost(reason)
         cancel_if_active(self._hello_timeout)
 
+    def hung_up(self, is_gone: bool) -> None:
+        """Drop a client that has given up waiting for its session.
+
+        It has tried another connection by now, from which a late hello would take the session.
+        """
+        super().hung_up(is_gone or (self._wants_session and not self._greeted))
+
     @abstractmethod
     async def _attach(self, hello: w.SessionHello) -> None:
         """Attach the connection to the client's session, and reply to the hello."""
@@ -71,6 +79,7 @@ class HelloProtocol(ClientConnection):
         """Log the client in and reply to its hello. Requests are not read until then."""
         if isinstance(hello, w.ClientHello):
             hello = w.SessionHello(hello.cluster, b"", level=0)
+        self._wants_session = bool(hello.session_token)
         self._wait_for_hello()  # for the check of the login
         try:
             self._check_hello(hello)

@@ -3,6 +3,10 @@
 `call_soon` calls a function once pending input has been read, without the cost of a timer. Events
 are passed to connections without a logging context, because raftd's log messages identify their
 source. The reactor also measures how long it delays timers.
+
+Thousands of clients can send, or disconnect, at the same moment. Their sockets, which have the
+attribute `is_client`, are served for a limited time in each iteration. The remaining events are
+reported again by the next poll, and are then served first.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from twisted.internet.main import installReactor
 from twisted.logger import Logger
 
 from raftd.common.clock import Clock
+from raftd.limits import CLIENT_BUDGET_MS
 from raftd.system.reactor import SystemReactor
 
 #: The maximum number of polls, and their maximum total duration in seconds, before pending calls
@@ -78,6 +83,8 @@ class IterationReactor(SystemReactor):
         super().__init__()
         self._call_soon: deque[_Call] = deque()
         self._call_last: deque[_Call] = deque()
+        #: The descriptors of the clients that have missed their turn, and their places in line.
+        self._postponed: dict[int, int] = {}
         #: The measured pauses, or None if they are not measured.
         self.pauses: Pauses | None = None
 
@@ -106,12 +113,10 @@ class IterationReactor(SystemReactor):
         if self.pauses is not None:
             self.pauses.begin()
         polls, until_s = 1, 0.0
+        clients_until_s = self.seconds() + CLIENT_BUDGET_MS / 1000
         while events:
-            for descriptor, event in events:
-                selectable = selectables.get(descriptor)
-                if selectable is not None:  # an earlier event may have closed it
-                    self._doReadOrWrite(selectable, descriptor, event)
-            if not self._call_soon or polls == MAX_POLLS:
+            self._handle_events(events, clients_until_s)
+            if not self._call_soon or polls == MAX_POLLS or self._postponed:
                 break
             now_s = self.seconds()
             until_s = until_s or now_s + MAX_POLLS_S
@@ -122,6 +127,19 @@ class IterationReactor(SystemReactor):
             self._run_calls(self._call_soon)
         if self._call_last:
             self._run_calls(self._call_last)
+
+    def _handle_events(self, events: list[tuple[int, int]], clients_until_s: float) -> None:
+        if places := self._postponed:
+            events.sort(key=lambda event: places.get(event[0], len(places)))
+            self._postponed = {}
+        selectables, seconds = self._selectables, self.seconds
+        for descriptor, event in events:
+            if (selectable := selectables.get(descriptor)) is None:
+                continue  # an earlier event has closed it
+            if seconds() < clients_until_s or not hasattr(selectable, "is_client"):
+                self._doReadOrWrite(selectable, descriptor, event)
+            else:
+                self._postponed[descriptor] = len(self._postponed)
 
     def _run_calls(self, calls: deque[_Call]) -> None:
         for _ in range(len(calls)):

@@ -5,7 +5,6 @@ A connection is passed to its listener's protocol only after the handshake.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 
 from twisted.internet import interfaces
@@ -20,13 +19,14 @@ from raftd.limits import CLIENT_HELLO_TIMEOUT_S, HELLO_TIMEOUT_S
 from raftd.pki.certificate_loader import Context
 from raftd.server.client_limits import ConnectionLimiter
 from raftd.server.runtime.sockets import SocketTransport
+from raftd.server.tls.handshake_queue import TOO_MANY, HandshakeQueue
 from raftd.server.tls.transport import SecureTransport, TlsFactory, describe_tls_failure
 
-#: Maximum number of unfinished TLS handshakes per listener. If there are more, the oldest
-#: connection is closed. Client connections also count toward the client limit. The peer listener
-#: can temporarily have twice as many, while connections are closing.
-MAX_HANDSHAKES = 256
+#: Maximum number of unfinished TLS handshakes of the peer listener. If there are more, the oldest
+#: connection is closed. It can temporarily have twice as many, while connections are closing.
 MAX_PEER_HANDSHAKES = 32
+#: Maximum size of the data that a client can send while its handshake waits: one TLS record.
+MAX_FIRST_FLIGHT_BYTES = 17 << 10
 _HANDSHAKE_START = b"\x16"
 
 
@@ -77,20 +77,38 @@ class _TlsDetector(Protocol):
         self.address = address
         self.host: str | None = getattr(address, "host", None)
         self.is_handed_off = False
+        #: The start of a handshake that waits for its turn.
+        self.first_flight = b""
 
     def check_login(self) -> bool:
         return False
 
-    def abort(self) -> None:
+    def abort(self, reason: str = "") -> None:
+        """See `NewConnection.abort`."""
+        if reason and not self.is_handed_off:  # otherwise `_ServerHandshake` reports the failure
+            self._listener.failed(self.address, reason)
+        self._listener.stop_handshake(self)
         self.transport.abortConnection()
 
     def connectionMade(self) -> None:
         self._listener.connection_opened(self)
 
     def dataReceived(self, data: bytes) -> None:
-        factory = self._listener.factory_for(data[:1], self.address, self.transport)
-        if factory is not None:
-            self.hand_off(factory, data)
+        """Keep reading while the handshake waits, to notice if the client leaves."""
+        if self.first_flight:
+            self.first_flight += data
+        elif data.startswith(_HANDSHAKE_START):
+            self.first_flight = data
+            self._listener.handshake_requested(self)
+        else:
+            self._listener.plain_text_received(self, data)
+        if len(self.first_flight) > MAX_FIRST_FLIGHT_BYTES:
+            self.abort("the start of the TLS handshake is too long")
+
+    def start_handshake(self) -> None:
+        """See `NewConnection.start_handshake`."""
+        data, self.first_flight = self.first_flight, b""
+        self._listener.start_handshake(self, data)
 
     def hand_off(self, factory: Factory, data: bytes = b"") -> None:
         """Pass the connection to a protocol built by `factory`."""
@@ -131,10 +149,10 @@ class SecureListener(Factory):
         self._clock = clock
         self._limiter = limiter
         self._tls = TlsFactory(context, _HandshakeFactory(self))
-        #: Timers for connections whose handshake is in progress, oldest first.
-        self._timeouts: OrderedDict[SocketTransport, DelayedCall] = OrderedDict()
+        #: Timers for connections whose handshake is not complete.
+        self._timeouts: dict[_TlsDetector, DelayedCall] = {}
         self._is_for_peers = name == "peer"
-        self._max_handshakes = MAX_PEER_HANDSHAKES if self._is_for_peers else MAX_HANDSHAKES
+        self._queue = HandshakeQueue(clock, limiter)  # peers do not wait in it
         self._timeout_s = CLIENT_HELLO_TIMEOUT_S if name == "client" else HELLO_TIMEOUT_S
         #: Connections that are handshaking, or that were aborted but still have a descriptor.
         self._connections: dict[SocketTransport, _TlsDetector] = {}
@@ -151,57 +169,44 @@ class SecureListener(Factory):
         return _TlsDetector(self, addr)
 
     def connection_opened(self, protocol: _TlsDetector) -> None:
-        connection = protocol.transport
-        self._connections[connection] = protocol
+        self._connections[protocol.transport] = protocol
+        self._set_timeout(protocol, self._timeout_s)
         if not self._is_for_peers:
             self._limiter.start_login_timeout(protocol)
-        self._timeouts[connection] = self._clock.callLater(
-            self._timeout_s, self._timed_out, protocol
-        )
-        if len(self._timeouts) > self._max_handshakes:
-            oldest = next(iter(self._timeouts))
-            self._cancel_timeout(oldest)
-            self._abort(self._connections[oldest], "too many pending TLS handshakes")
+            self._queue.add(protocol)
+        elif len(self._timeouts) > MAX_PEER_HANDSHAKES:
+            next(iter(self._timeouts)).abort(TOO_MANY)
 
-    def _timed_out(self, protocol: _TlsDetector) -> None:
-        """Handle a handshake timeout by closing the connection. If plain text is allowed, keep a
-        client that has sent nothing: it may be an idle line protocol client."""
-        connection = protocol.transport
-        if self._mode is TlsMode.ACCEPT and not protocol.is_handed_off:
-            self.connection_finished(connection)
-            protocol.hand_off(self.factory)
+    def handshake_requested(self, protocol: _TlsDetector) -> None:
+        if self._is_for_peers:
+            protocol.start_handshake()
         else:
-            self._abort(protocol, f"no TLS handshake within {self._timeout_s:g} s")
+            self._set_timeout(protocol, CLIENT_HELLO_TIMEOUT_S)  # the delay is not the client's
+            self._queue.request_turn(protocol)
 
-    def _abort(self, protocol: _TlsDetector, reason: str) -> None:
-        """Close a connection before its handshake completes."""
-        if not protocol.is_handed_off:  # otherwise `_ServerHandshake` reports the failure
-            self.failed(protocol.address, reason)
-        protocol.abort()
+    def start_handshake(self, protocol: _TlsDetector, data: bytes) -> None:
+        self._set_timeout(protocol, self._timeout_s)
+        try:
+            protocol.hand_off(self._tls, data)
+        except Exception:  # the queue must still serve the other clients
+            self._log.failure("internal error: closed the connection; the node is still running")
+            protocol.abort()
 
-    def _cancel_timeout(self, connection: SocketTransport) -> None:
-        cancel_if_active(self._timeouts.pop(connection, None))
+    def stop_handshake(self, protocol: _TlsDetector) -> None:
+        """Stop waiting for the handshake of a connection, and do not start it."""
+        cancel_if_active(self._timeouts.pop(protocol, None))
+        self._queue.remove(protocol)
 
-    def connection_finished(self, connection: SocketTransport) -> None:
-        """Stop tracking a connection that has closed or was passed to the listener's protocol."""
-        self._cancel_timeout(connection)
-        if connection in self._connections:
-            protocol = self._connections.pop(connection)
-            if not self._is_for_peers:
-                self._limiter.cancel_login_timeout(protocol)
-                self._limiter.release(protocol.host)
-
-    def factory_for(
-        self, first: bytes, address: object, connection: SocketTransport
-    ) -> interfaces.IProtocolFactory | None:
-        """Return the factory for a connection with this first byte, or None if it is refused."""
-        if first == _HANDSHAKE_START:
-            return self._tls
+    def plain_text_received(self, protocol: _TlsDetector, data: bytes) -> None:
+        connection = protocol.transport
         if self._mode is TlsMode.ACCEPT:
             self.connection_finished(connection)
-            return self.factory
-        self._cancel_timeout(connection)
-        self.failed(address, "the peer is using plain text, but this listener requires TLS")
+            protocol.hand_off(self.factory, data)
+            return
+        self.stop_handshake(protocol)
+        self.failed(
+            protocol.address, "the peer is using plain text, but this listener requires TLS"
+        )
         if self.name == "http":
             connection.write(
                 b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
@@ -209,7 +214,29 @@ class SecureListener(Factory):
             connection.loseConnection()
         else:
             connection.abortConnection()
-        return None
+
+    def _set_timeout(self, protocol: _TlsDetector, timeout_s: float) -> None:
+        cancel_if_active(self._timeouts.get(protocol))
+        self._timeouts[protocol] = self._clock.callLater(
+            timeout_s, self._timed_out, protocol, timeout_s
+        )
+
+    def _timed_out(self, protocol: _TlsDetector, timeout_s: float) -> None:
+        """Handle a handshake timeout by closing the connection. If plain text is allowed, keep a
+        client that has sent nothing: it may be an idle line protocol client."""
+        if self._mode is TlsMode.ACCEPT and not (protocol.is_handed_off or protocol.first_flight):
+            self.connection_finished(protocol.transport)
+            protocol.hand_off(self.factory)
+        else:
+            protocol.abort(f"no TLS handshake within {timeout_s:g} s")
+
+    def connection_finished(self, connection: SocketTransport) -> None:
+        """Stop tracking a connection that has closed or was passed to the listener's protocol."""
+        if (protocol := self._connections.pop(connection, None)) is not None:
+            self.stop_handshake(protocol)
+            if not self._is_for_peers:
+                self._limiter.cancel_login_timeout(protocol)
+                self._limiter.release(protocol.host)
 
     def failed(self, address: object, reason: str) -> None:
         """Count and log a refused connection."""

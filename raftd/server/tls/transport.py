@@ -22,7 +22,7 @@ from zope.interface import alsoProvides
 
 from raftd.pki.certificate_loader import Context, find_common_name, find_uris
 from raftd.pki.handshake import describe_verify_error
-from raftd.server.runtime.sockets import SocketTransport, TlsTransport, unsent
+from raftd.server.runtime.sockets import SocketTransport, TlsTransport, unsent, write_immediately
 
 #: The maximum plain text size of a TLS record.
 _RECORD_BYTES = 16 << 10
@@ -104,7 +104,7 @@ class SecureTransport(ProtocolWrapper):
         except ssl.SSLError as raised:
             error = raised.with_traceback(None)  # the traceback would form a reference cycle
         if self._outgoing.pending:
-            self.transport.write(self._outgoing.read())
+            write_immediately(self.transport, self._outgoing.read())
         if self._is_established and not was_established:
             self._handshake_completed()
         if (data := b"".join(parts)) and not self._has_ended:

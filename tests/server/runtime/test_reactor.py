@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import socket
 import sys
+from functools import partial
 
 import pytest
 from twisted.internet.abstract import FileDescriptor
 from twisted.internet.task import Clock
 
+from raftd.limits import CLIENT_BUDGET_MS
 from raftd.server.runtime import reactor as module
 from raftd.server.runtime.reactor import (
     MAX_POLLS,
@@ -56,6 +58,20 @@ def test_call_runs_after_all_events_of_poll(reactor):
     reactor.doIteration(0)
     assert sorted(events[:3]) == ["0", "1", "2"]
     assert events[3:] == ["after the poll"] * 3
+
+
+def test_clients_take_turns_within_a_budget_and_do_not_delay_peers(reactor):
+    events: list[str] = []
+    reactor.seconds = lambda: len(events) * CLIENT_BUDGET_MS / 1000 / 1.5
+    for name in "abcdeP":
+        reader = Reader(reactor, events)
+        reader.doRead = partial(events.append, name)  # the descriptor stays readable
+        reader.peer_socket.send(b"x")
+        if name != "P":
+            reader.is_client = True
+    for _ in range(4):
+        reactor.doIteration(0)
+    assert "".join(events) == "abP" + "cdP" + "eaP" + "bcP"
 
 
 def test_last_call_runs_before_next_poll(reactor):
