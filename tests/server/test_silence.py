@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from raftd.jobs.model.job import JobState
 from raftd.lab.sim.cluster import SimCluster
+from raftd.limits import LARGE_FLEET_SESSIONS
 from raftd.schema import operations
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.wire import client as w
@@ -131,6 +132,30 @@ def test_time_to_return(disconnect, silence_ms, period_s, level):
     worker = Worker(silence_ms, level)
     disconnect(worker)
     assert worker.measure_loss_s() == pytest.approx(period_s, abs=0.2)
+
+
+@pytest.mark.parametrize(
+    ("disconnect", "period_s"),
+    [pytest.param(restart_node, 60, marks=pytest.mark.extended), (close_socket, 5)],
+)
+def test_worker_of_a_large_fleet_has_time_to_wait_for_its_turn(disconnect, period_s):
+    worker = Worker(0)
+    for number in range(LARGE_FLEET_SESSIONS):
+        hello = w.SessionHello("sim", number.to_bytes(16))
+        worker.listeners.client().protocol.dataReceived(w.encode_hello(hello))
+    worker.wait(2_100)
+    disconnect(worker)
+    assert worker.measure_loss_s() == pytest.approx(period_s, abs=0.2)
+
+
+def test_client_that_gives_up_on_its_hello_is_dropped():
+    """Otherwise, each attempt during an outage would keep a connection until the outage ends."""
+    listeners = Listeners(3)
+    listeners.cluster.partition({1}, {2}, {3})
+    listener = listeners.client()
+    assert listener.send(w.encode_hello(w.SessionHello("sim", bytes(16))), 2_000) == b""
+    listener.protocol.hung_up(is_gone=False)
+    assert listener.is_closed
 
 
 def test_session_survives_a_loss_of_the_quorum():

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from raftd.jobs.machine import StateMachine
 from raftd.limits import (
     DEFAULT_SILENCE_LIMIT_S,
     HOST_TIMEOUT_S,
+    LARGE_FLEET_SESSIONS,
     MAX_PATIENCE_MS,
     MAX_SILENCE_S,
     MIN_SILENCE_S,
@@ -44,6 +46,12 @@ def to_limit_s(requested_ms: int) -> float:
     if not requested_ms:
         return DEFAULT_SILENCE_LIMIT_S
     return min(max(requested_ms / 1_000, MIN_SILENCE_S), MAX_SILENCE_S)
+
+
+def _has_large_fleet(machine: StateMachine) -> bool:
+    """Return whether clients may wait longer than the session timeout for a node to admit them."""
+    connections = sum(len(gateway.sessions) for gateway in machine.gateways.values())
+    return connections + len(machine.clients.sessions) > LARGE_FLEET_SESSIONS
 
 
 class SilenceTimer:
@@ -106,7 +114,10 @@ class SilenceTimer:
 
     def _report(self) -> None:
         """Report any change. Each check does so, because the feature level can rise at any time."""
-        if self._node.machine.rules.waits_for_silent_workers and self._channel.report_liveness(
+        machine = self._node.machine
+        if not self._patience_ms and _has_large_fleet(machine):
+            self._patience_ms = MAX_PATIENCE_MS
+        if machine.rules.waits_for_silent_workers and self._channel.report_liveness(
             self._silent_s >= self._silent_after_s, self._patience_ms
         ):
             self._node.wake()
