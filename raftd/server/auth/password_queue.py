@@ -5,7 +5,8 @@ from __future__ import annotations
 import hmac
 import secrets
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from twisted.internet.defer import Deferred
@@ -25,6 +26,8 @@ from raftd.wire.validation import is_user_name
 #: Maximum number of queued passwords per address, and of addresses.
 MAX_PASSWORDS_PER_ADDRESS = 4
 MAX_QUEUED_ADDRESSES = 256
+#: Maximum number of queued logins that complete in one reactor iteration.
+_LOGINS_PER_ITERATION = 16
 
 _NO_SALT = bytes(SALT_BYTES)  # for users without a password, and for unknown users
 
@@ -46,6 +49,15 @@ class _Attempt(NamedTuple):
     def keys(self) -> tuple[str, str]:
         return failure_keys(self.source, self.user)
 
+    @property
+    def digest_keys(self) -> tuple[str, str]:
+        """The keys of the user's last password from this address, and from any address.
+
+        The second lets a whole fleet log in with one hash. Guesses from other addresses cannot
+        remove the first.
+        """
+        return self.keys[1], self.user
+
 
 class PasswordQueue:
     """A queue of password checks. `failures` determines their order and delays."""
@@ -60,7 +72,7 @@ class PasswordQueue:
         self._passwords: OrderedDict[str, deque[_Attempt]] = OrderedDict()
         self._next_check_timer: DelayedCall | None = None  # runs when the next attempt is allowed
         self._is_hashing = False
-        #: The `_fast_hash` and the digest of the last password, by user and source address.
+        #: The `_fast_hash` and the digest of the last password, by `_Attempt.digest_keys`.
         self._digests: OrderedDict[str, tuple[bytes, bytes]] = OrderedDict()
         self._secret = secrets.token_bytes()
         self._pool: ThreadPool | None = None  # created for the first password
@@ -79,8 +91,8 @@ class PasswordQueue:
         `done` receives None if too many attempts are waiting, or if this attempt has waited too
         long. Only one password is hashed at a time, in a thread, because each hash uses 128 MiB,
         even if the user does not exist. The address with the fewest failures is served first, with
-        ties going to the newest. Failures delay the next attempt. Repeat logins with the same
-        password bypass the queue (`_find_digest`).
+        ties going to the newest. Failures delay the next attempt. A password that was hashed
+        before bypasses the queue (`_find_digest`).
         """
         if len(password.encode()) > MAX_PASSWORD_BYTES or not is_user_name(user):
             done(Login("password", "", b""))
@@ -103,17 +115,27 @@ class PasswordQueue:
         return hmac.digest(self._secret, attempt.salt + attempt.password.encode(), "sha256")
 
     def _find_digest(self, attempt: _Attempt) -> bytes | None:
-        """Return the cached digest if the user last sent the same password from this address.
+        """Return the cached digest if the user last sent the same password.
 
-        A different password removes the stored digest. Otherwise an attacker at the same address
-        could guess many passwords without the slow hash.
+        A different password removes the stored digest. Otherwise an attacker could guess many
+        passwords without the slow hash.
         """
-        key = attempt.keys[1]
-        fast_hash, digest = self._digests.pop(key, (b"", b""))
-        if fast_hash != self._fast_hash(attempt) or self._failures.count(key):
+        at_address, _ = keys = attempt.digest_keys
+        if self._failures.count(at_address):
             return None
-        self._digests[key] = fast_hash, digest
-        return digest
+        for key in keys:
+            fast_hash, digest = self._digests.pop(key, (b"", b""))
+            if fast_hash == self._fast_hash(attempt):
+                self._store_digest(attempt, digest, at_address, key)
+                return digest
+        return None
+
+    def _store_digest(self, attempt: _Attempt, digest: bytes, *keys: str) -> None:
+        for key in keys:
+            self._digests[key] = self._fast_hash(attempt), digest
+            self._digests.move_to_end(key)
+        while len(self._digests) > MAX_LOGIN_RECORDS:
+            self._digests.popitem(last=False)
 
     def _has_room(self, source: str) -> bool:
         """Return whether an attempt from `source` can be queued. If necessary, reject the attempts
@@ -131,7 +153,15 @@ class PasswordQueue:
         """Start hashing the next eligible attempt's password, unless a hash is in progress."""
         cancel_if_active(self._next_check_timer)
         self._drop_stale_attempts()
-        if self._is_hashing or not self._passwords:
+        if self._is_hashing:
+            return
+        cached = list(islice(self._remove_cached(), _LOGINS_PER_ITERATION))
+        for attempt, digest in cached:
+            self._report_login(attempt.done, Login("password", attempt.user, digest))
+        if len(cached) == _LOGINS_PER_ITERATION:
+            self._next_check_timer = self._clock.callLater(0, self._hash_next)
+            return
+        if self._is_hashing or not self._passwords:  # a callback can add an attempt
             return
         waits_s = {
             source: self._failures.wait_s(*queue[0].keys)
@@ -149,6 +179,15 @@ class PasswordQueue:
             del self._passwords[source]
         self._is_hashing = True
         self._hash(attempt)
+
+    def _remove_cached(self) -> Iterator[tuple[_Attempt, bytes]]:
+        """Remove and yield the attempts whose password was hashed while they waited."""
+        for source, queue in list(self._passwords.items()):
+            while queue and (digest := self._find_digest(queue[0])) is not None:
+                attempt = queue.popleft()
+                if not queue:
+                    del self._passwords[source]
+                yield attempt, digest
 
     def _drop_stale_attempts(self) -> None:
         """Drop attempts whose clients have disconnected, and attempts that have waited too long.
@@ -192,9 +231,7 @@ class PasswordQueue:
         if digest is None:
             self._report_login(attempt.done, None)
         else:
-            self._digests[attempt.keys[1]] = self._fast_hash(attempt), digest
-            if len(self._digests) > MAX_LOGIN_RECORDS:
-                self._digests.popitem(last=False)
+            self._store_digest(attempt, digest, *attempt.digest_keys)
             self._report_login(attempt.done, Login("password", attempt.user, digest))
         self._hash_next()
 

@@ -208,7 +208,7 @@ def test_users_who_log_in_again_do_not_wait_for_guesses():
         passwords.submit("guesser", f"10.1.{number >> 8}.{number & 255}")
     passwords.submit("ann", "10.0.0.2")
     assert passwords.results[-1] == ("ann", Login("password", "ann", b"digest"))
-    passwords.submit("ann", "10.0.0.3")
+    passwords.submit("ann", "10.0.0.3", password="guess")
     assert passwords.results[-1] == ("ann", None)
 
 
@@ -224,6 +224,30 @@ def test_guesses_from_address_of_user_are_hashed():
     passwords.finish()
     passwords.submit("ann", "10.0.0.2")
     assert [attempt.user for attempt in passwords.hashing] == ["ann"]
+
+
+def test_fleet_on_many_machines_logs_in_with_one_hash():
+    passwords = Passwords()
+    for number in range(200):
+        passwords.submit("app", f"10.0.1.{number}")
+    passwords.finish()
+    assert 1 < len(passwords.results) < 50  # the others follow in later iterations
+    passwords.clock.advance(0)
+    passwords.submit("app", "10.0.2.1")
+    assert passwords.results == [("app", Login("password", "app", b"digest"))] * 201
+    assert not passwords.hashing
+
+
+def test_each_hash_allows_at_most_one_guess_without_a_hash():
+    """The user's own logins, which need no hash, do not allow further guesses."""
+    passwords = Passwords()
+    passwords.submit("ann", "10.0.0.2")
+    passwords.finish()
+    passwords.submit("ann", "10.6.6.1", password="guess")
+    passwords.submit("ann", "10.0.0.2")
+    assert len(passwords.results) == 2
+    passwords.submit("ann", "10.6.6.2")  # the right guess
+    assert len(passwords.results) == 2
 
 
 def test_guess_that_times_out_counts_as_failure():
