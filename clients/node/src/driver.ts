@@ -134,7 +134,7 @@ export class Driver {
       });
     on(secureContext ? "secureConnect" : "connect", () => {
       const hello = encodeHello(this.#sessionToken, this.name, credentials);
-      link.opened(connection, hello, credentials.password !== "");
+      link.opened(connection, hello, credentials.password !== "", this.session.listeners.size > 0);
     });
     on("data", (chunk: Buffer) => link.received(connection, chunk));
     on("error", ({ reason, message, code }: SocketError) =>

@@ -39,3 +39,22 @@ test("a learned address gets the full timeout only after all others have failed"
   }
   assert.deepEqual(attempts.map(String), ["pod,500", "service,2000", "pod,2000"]);
 });
+
+for (const [hasWorkers, expected] of [
+  [false, [2000, 4000, 8000, 16_000, 16_000]],
+  [true, [2000, 4000, 4000, 4000, 4000]],
+]) {
+  test(`handshakes with a slow node get more time (workers: ${hasWorkers})`, () => {
+    const { clock, link } = disconnect({});
+    const durations = [];
+    for (let connection, start; durations.length < 5; clock.advanceTo(clock.now + 50)) {
+      if (!connection || !link.uses(connection)) {
+        [connection, start] = [link.dial(), clock.now];
+        if (connection) link.opened(connection, Buffer.alloc(0), false, hasWorkers);
+      }
+      link.checkTimeout();
+      if (connection && !link.uses(connection)) durations.push(clock.now - start);
+    }
+    assert.deepEqual(durations, expected);
+  });
+}

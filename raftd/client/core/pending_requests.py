@@ -231,6 +231,11 @@ class Requests(ABC):
         #: The silence limit to request in each hello, or 0 for the node's default.
         self.silence_ms = 0
 
+    @property
+    @abstractmethod
+    def _has_jobs(self) -> bool:
+        """Whether the session has reservations, which it loses if it does not return in time."""
+
     @abstractmethod
     def _jobs_reserved(self, jobs: list[r.Job], now_s: float) -> None:
         """Register reserved jobs before the caller receives them."""
@@ -288,7 +293,7 @@ class Requests(ABC):
             self._cluster, self.token, self.name, *credentials, FEATURE_LEVEL, self.silence_ms
         )
         self._unanswered_hellos += 1
-        self._link.connected(now_s, hello)
+        self._link.connected(now_s, hello, self._has_jobs)
 
     def lost(self, now_s: float, reason: str) -> None:
         """Report that the connection has ended or failed.

@@ -284,6 +284,10 @@ class ReservedJobs(Requests):
         #: crash. A driver that buffers its writes clears this.
         self.has_urgent_output = False
 
+    @property
+    def _has_jobs(self) -> bool:
+        return bool(self.reservations)
+
     def _enqueue(
         self, operation: operations.Operation, done: Done = ignore, deadline_s: float = inf
     ) -> None:

@@ -12,7 +12,8 @@ import pytest
 from raftd.client import Unreachable
 from raftd.client.core import connection
 from raftd.testing.local_cluster import wait_for
-from tests.client.core.harness import Peer
+from raftd.wire import client as w
+from tests.client.core.harness import Peer, Subscriber, job
 from tests.client.variants import VARIANTS
 
 
@@ -85,3 +86,39 @@ def test_each_node_is_tried_every_two_seconds_in_a_long_outage(nodes):
     rounds = [end - start for start, end in zip(attempts, attempts[nodes:], strict=False)]
     assert max(rounds) < 2.1
     assert rounds[-1] >= 1
+
+
+def time_attempts(peer, count, connects=True):
+    """Return the seconds after which the client gives up each of its next attempts."""
+    durations_s = []
+    for _ in range(count):
+        while not peer.core.wants_connection(peer.now_s):
+            peer.later(0.05)
+        began_s = peer.now_s
+        peer.core.connecting(began_s)
+        if connects:
+            peer.core.connected(began_s)
+        while peer.later(0.05):
+            pass
+        peer.core.lost(peer.now_s, "")
+        durations_s.append(round(peer.now_s - began_s))
+    return durations_s
+
+
+def test_hellos_to_a_slow_cluster_get_more_time():
+    peer = Peer(3)
+    assert time_attempts(peer, 5) == [2, 4, 8, 16, 16]
+    peer.attach()
+    peer.reply(-1, w.Done())
+    peer.core.lost(peer.now_s, "closed")
+    assert time_attempts(peer, 5) == [2, 2, 2, 4, 8]
+
+
+def test_client_with_jobs_does_not_wait_at_one_node_until_its_session_ends():
+    worker = Subscriber(job(1))
+    worker.core.lost(worker.now_s, "closed")
+    assert time_attempts(worker, 4) == [2, 4, 4, 4]
+
+
+def test_connections_get_more_time_once_all_nodes_have_timed_out():
+    assert time_attempts(Peer(3), 5, connects=False) == [2, 2, 2, 4, 4]

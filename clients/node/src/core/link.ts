@@ -23,6 +23,10 @@ import * as protocol from "./protocol.js";
 const CONNECT_TIMEOUT_MS = 2000;
 /** The same at a learned address while others are untried: DNS can have a replaced pod's. */
 const HURRIED_TIMEOUT_MS = 500;
+/** Giving up on a slow node wastes its work, so the time for a handshake doubles up to this. */
+const MAX_HELLO_TIMEOUT_MS = 16_000;
+/** The same for a worker, which must not miss its 5 s to return by waiting at a failed node. */
+const MAX_WORKER_HELLO_TIMEOUT_MS = 4000;
 /** Time for a handshake with a password, which the node must hash. */
 const PASSWORD_TIMEOUT_MS = 5000;
 const PING_INTERVAL_MS = 1500;
@@ -98,6 +102,9 @@ export class Link {
   /** The connection that is not attached yet. */
   #next: Connection | undefined;
 
+  /** The time for the last handshake, and the last such time that has expired, or 0. */
+  #helloTimeoutMs = 0;
+  #expiredHelloMs = 0;
   #dialAt = 0;
   #pingedAt = 0;
   /** Whether a doubt has just been cleared. Another block must not hold the same puts again. */
@@ -139,10 +146,15 @@ export class Link {
     return [...this.#given, ...this.#learned][this.#turn++ % this.addressCount] as Address;
   }
 
-  opened(connection: Connection, hello: Buffer, hasPassword: boolean): void {
-    const timeoutMs = hasPassword ? PASSWORD_TIMEOUT_MS : CONNECT_TIMEOUT_MS;
+  opened(connection: Connection, hello: Buffer, hasPassword: boolean, hasWorkers: boolean): void {
+    const minMs = hasPassword ? PASSWORD_TIMEOUT_MS : CONNECT_TIMEOUT_MS;
+    const maxMs = hasWorkers ? MAX_WORKER_HELLO_TIMEOUT_MS : MAX_HELLO_TIMEOUT_MS;
+    // A client that fails over first tries each node briefly.
+    const isHurried = this.#node !== 0 && this.failures < this.addressCount;
+    const slowMs = isHurried ? 0 : Math.min(2 * this.#expiredHelloMs, maxMs);
+    this.#helloTimeoutMs = Math.max(minMs, slowMs);
     connection.state = "greeting";
-    connection.timeoutAt = this.clock.awake + timeoutMs;
+    connection.timeoutAt = this.clock.awake + this.#helloTimeoutMs;
     connection.write(hello);
     // The hello ends the current connection, so the rest must not need another round trip.
     connection.write(protocol.encodeRequest(protocol.members, MEMBERS_ID));
@@ -210,6 +222,7 @@ export class Link {
     this.isLeaving = false;
     this.isInDoubt = false;
     this.failures = 0;
+    this.#expiredHelloMs = 0;
     this.#pingedAt = this.clock.now;
     this.listener.attached(connection.hello as NodeHello);
   }
@@ -229,7 +242,9 @@ export class Link {
       attached: "the node has stopped responding",
     };
     for (const each of [this.current, this.#next]) {
-      if (each && this.clock.awake >= each.timeoutAt) this.close(reasons[each.state], each);
+      if (!each || this.clock.awake < each.timeoutAt) continue;
+      if (each.state === "greeting") this.#expiredHelloMs = this.#helloTimeoutMs;
+      this.close(reasons[each.state], each);
     }
   }
 
