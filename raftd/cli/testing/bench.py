@@ -282,6 +282,22 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
     run(FailoverOptions(times, against, data), create_console())
 
 
+@bench.command("fleet", short_help="Measure how thousands of workers reconnect.")
+@click.option("--workers", default=3_000, type=click.IntRange(2, 20_000), help="Number of workers.")
+@_DATA
+def bench_fleet(workers: int, data: Path | None) -> None:
+    """Deploy many workers on three nodes with TLS and a user, then stop, kill and restart nodes.
+
+    For each event, print when all workers are back, and count the elections, the workers that a
+    running node drops, and the jobs that run again. This takes about a minute.
+
+    Exit with status 1 if the workers do not return within two minutes.
+    """
+    from raftd.lab.bench.fleet.events import run
+
+    run(workers, data, create_console())
+
+
 @bench.command("client", short_help="Compare the client protocol with the line protocol.")
 @_seconds_option(default=3.0, help="Duration of a round in seconds, after a warm-up of one second.")
 @_rounds_option(default=3, help="Number of rounds for each protocol, each with a new cluster.")
