@@ -32,6 +32,13 @@ def begin_fault(sim: Simulation, fault: LastingFault) -> None:
     incoming = {(other, node) for _, other in outgoing}
     process, network = sim.running[node], sim.network
 
+    def drop_frames(links: set[tuple[int, int]]) -> None:
+        """Block one direction as a proxy can, so that the connections stay open.
+
+        Lost packets would have the effect of an isolation: TCP stops without acknowledgements.
+        """
+        network.count_copies = lambda sender, to, message: int((sender, to) not in links)
+
     def hang_disk() -> None:
         process.worker.stall()
         process.reader.stall()
@@ -54,8 +61,8 @@ def begin_fault(sim: Simulation, fault: LastingFault) -> None:
         # A disk that hangs during a small write has this effect too: it blocks the reactor.
         "suspended node": process.stop,
         "isolated node": lambda: network.cut_off(incoming | outgoing),
-        "deaf node": lambda: network.cut_off(incoming),
-        "mute node": lambda: network.cut_off(outgoing),
+        "deaf node": lambda: drop_frames(incoming),
+        "mute node": lambda: drop_frames(outgoing),
         "one cut link": lambda: network.cut_off({(node, peer), (peer, node)}),
         "hung disk": hang_disk,
         "one slow disk": lambda: slow_down_disks(node),
