@@ -15,7 +15,7 @@ from raftd.lab.sim_runner import LASTING_MUTANTS, find_detecting_seed
 INVARIANTS = {
     "lagging node keeps its clients": "I66",
     "leader with slow links stays": "I66",
-    "long message is no contact": "I68",
+    "long message not counted as contact": "I68",
     "leader steps down although all disks are slow": "I68",
     "election times out while votes are stored": "I68",
     "slow batches copied": "I69",

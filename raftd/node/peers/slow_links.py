@@ -3,7 +3,7 @@
 A leader with slow links delays every commit, even if the other nodes have fast links between them.
 Only an election can show whether they do, so nodes ignore such a message for a while: a *trial*.
 The election succeeds only if a majority does so, and a follower whose own link is slow therefore
-does not depose the leader. If all links are slow, the next leader is no faster, and the election
+does not depose the leader. If all links are slow, the next leader is as slow, and the election
 has wasted the data in transit. Trials are therefore rare.
 """
 

@@ -46,7 +46,7 @@ class LastingFaultCheck:
         return max(process.node.raft.term for process in self._sim.running.values())
 
     def check(self) -> None:
-        """Check the run so far. Causes are checked before their effects. Raises Violation."""
+        """Check all bounds, the causes before their effects. Raises Violation."""
         self._check_elections()
         self._check_log_growth()
         for number, client in enumerate(self._clients):

@@ -37,7 +37,7 @@ SPEEDS: dict[str, Sequence[tuple[int, int]]] = {
 }
 #: The faults that no client can avoid by moving.
 OF_ALL_NODES = ("all disks slow", "all links slow")
-#: The faults that are no reason for an election.
+#: The faults that must not cause an election.
 _SPARE_THE_LEADER = ("one cut link", "all links slow")
 #: Slowness has more variants than failure, so it is drawn more often.
 _KINDS = [kind for kind, speeds in SPEEDS.items() for _ in speeds]

@@ -477,8 +477,13 @@ def _transfer_counts_as_a_full_disk(original: Any) -> Any:
 _SLOW_LINKS, _SLOW_DISKS = LastingFocus("all links slow"), LastingFocus("all disks slow")
 
 
-@mutant("long message is no contact", Replication, "partial_message_received", focus=_SLOW_LINKS)
-@mutant("long message is no contact", Follower, "report_receiving")
+@mutant(
+    "long message not counted as contact",
+    Replication,
+    "partial_message_received",
+    focus=_SLOW_LINKS,
+)
+@mutant("long message not counted as contact", Follower, "report_receiving")
 def _long_message_is_no_contact(original: Any) -> Any:
     return lambda self, *peer: None
 
