@@ -15,11 +15,6 @@ from raftd.node.gateway.session_channel import SessionChannel
 from raftd.node.state import NodeState
 from raftd.schema.commands import Detach
 
-#: Established sessions to abandon per second, so that the other nodes have time for the handshakes.
-_SESSIONS_PER_S = 250
-#: Maximum time in milliseconds whose share of sessions is abandoned at once.
-_MAX_BURST_MS = 250
-
 
 class Evacuation:
     """Abandons the sessions of `node` that depend on the log."""
@@ -28,24 +23,19 @@ class Evacuation:
         self._node = node
         self._gateway = node.gateway
         self._job_waits = job_waits
-        #: The time at which the next established session may be abandoned.
-        self._due_ms = 0.0
         #: The commands that detach abandoned client sessions, and the times at which they are due.
         self._detaches: deque[tuple[int, Detach]] = deque()
 
     def advance(self, now_ms: int) -> None:
-        """Abandon the next sessions. Call this in each loop iteration, before batches are made.
+        """Abandon the sessions. Call this in each loop iteration, before batches are made.
 
         A new session is abandoned at once, so its first command has no effect.
         """
-        self._due_ms = max(self._due_ms, now_ms - _MAX_BURST_MS)
         for session in list(self._gateway.sessions.values()):
-            if session.state is not ChannelState.REPLICATED:
-                if self._is_waiting(session):
-                    self._gateway.abandon(session)
-            elif self._due_ms <= now_ms:
-                self._due_ms += 1_000 / _SESSIONS_PER_S
+            if session.state is ChannelState.REPLICATED:
                 self._abandon(session, now_ms)
+            elif self._is_waiting(session):
+                self._gateway.abandon(session)
 
     def _abandon(self, session: CommandQueue, now_ms: int) -> None:
         """Abandon an established session.
