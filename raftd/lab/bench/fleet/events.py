@@ -46,7 +46,7 @@ class Result(msgspec.Struct, frozen=True):
     returning: int
     return_s: float
     elections: int
-    #: The number of connections that workers have lost at nodes that kept running.
+    #: The number of connections that workers have lost, other than by the event itself.
     dropped: int
     #: The number of running jobs that another worker has received.
     repeated: int
@@ -88,7 +88,9 @@ class Trial:
 
     def stop_follower(self) -> Result:
         node = self._server.nodes_by_role()[-1]
-        result = self._observe("follower stops", self._cluster.running[node].stop, node)
+        process = self._cluster.running[node].process
+        result = self._observe("follower stops", process.terminate, node)
+        wait_for(lambda: process.poll() is not None, _TIMEOUT_S, f"node {node} to exit")
         self._restart_nodes()
         return result
 
@@ -106,13 +108,13 @@ class Trial:
 
         return self._observe("all nodes restart", restart, *self._cluster.nodes)
 
-    def measure_handshake_s(self) -> float:
-        """Return the CPU time that a node needs for one TLS handshake, measured in memory."""
+    def measure_handshake_s(self) -> tuple[float, float]:
+        """Return the CPU time of a TLS handshake for the node and for the worker, in memory."""
         files = self._cluster.directory / "tls"
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=files / "ca.pem")
         context.load_cert_chain(files / "node-1.pem", files / "node-1.key")
         context.verify_mode, context.num_tickets = ssl.CERT_REQUIRED, 0
-        total_s = 0.0
+        totals_s = {True: 0.0, False: 0.0}
         for _ in range(_MEASURED_HANDSHAKES):
             to_node, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
             client = self.fleet.context.wrap_bio(to_client, to_node)
@@ -121,30 +123,33 @@ class Trial:
                 began_s = time.thread_time()
                 with suppress(ssl.SSLWantReadError):
                     side.do_handshake()
-                total_s += time.thread_time() - began_s if side is node else 0
-        return total_s / _MEASURED_HANDSHAKES
+                totals_s[side is node] += time.thread_time() - began_s
+        return totals_s[True] / _MEASURED_HANDSHAKES, totals_s[False] / _MEASURED_HANDSHAKES
 
     def _observe(self, event: str, cause: Callable[[], object], *lost_nodes: int) -> Result:
         """Call `cause`, which ends `lost_nodes` if there are any, and wait for all workers."""
         fleet, term = self.fleet, self._find_term()
         lost = [self._addresses[node] for node in lost_nodes]
         repeated = self._count_repeated()
+        moving = sum(fleet.connected[address] for address in lost)
         fleet.disconnects.clear()
+
+        def are_all_back() -> bool:
+            has_moved = len(fleet.disconnects) >= moving
+            return has_moved and fleet.connected.total() == self._count
+
         with self._time_puts(set(self._addresses) - set(lost_nodes)) as puts_s:
             began_s = time.monotonic()
             cause()
-            with suppress(LocalError):  # the nodes may have had no workers
-                wait_for(lambda: not lost or fleet.disconnects, timeout_s=1)
-            wait_for(lambda: fleet.connected == self._count, _TIMEOUT_S, f"the workers ({event})")
+            wait_for(are_all_back, _TIMEOUT_S, f"the workers ({event})")
             return_s = time.monotonic() - began_s
             time.sleep(_AFTERMATH_S)
-        moved = sum(address in lost for address in fleet.disconnects)
         return Result(
             event,
-            moved if lost else self._count,
+            moving if lost else self._count,
             return_s,
             self._find_term() - term,
-            len(fleet.disconnects) - moved,
+            len(fleet.disconnects) - moving,
             self._count_repeated() - repeated,
             max(puts_s, default=None),
         )
@@ -216,14 +221,17 @@ def run(workers: int, data: Path | None, console: Console) -> None:
     table = Table(box=box.SIMPLE)
     table.add_column("event", no_wrap=True)
     for heading in (
-        *("workers\nthat connect", "their\nhandshakes, s", "all are\nback, s", "elections"),
+        *("workers\nthat connect", "handshakes,\nCPU s", "all are\nback, s", "elections"),
         *("dropped\nworkers", "repeated\njobs", "slowest\nput, s"),
     ):
         table.add_column(heading, no_wrap=True, justify="right")
     with ProductionServer(data) as server:
         trial = Trial(server, workers)
-        handshake_s = trial.measure_handshake_s()
-        table.caption = f"A TLS handshake takes {handshake_s * 1e3:.2f} ms of a node's CPU time."
+        node_s, worker_s = trial.measure_handshake_s()
+        table.caption = (
+            f"A TLS handshake takes {node_s * 1e3:.1f} ms of the node's CPU time, and "
+            f"{worker_s * 1e3:.1f} ms of the worker's. Both run on this machine."
+        )
         with trial.fleet:
             for event in EVENTS:
                 result = event(trial)
@@ -231,7 +239,7 @@ def run(workers: int, data: Path | None, console: Console) -> None:
                 table.add_row(
                     result.event,
                     f"{result.returning:,}",
-                    f"{result.returning * handshake_s:.1f}",
+                    f"{result.returning * (node_s + worker_s):.1f}",
                     f"{result.return_s:.1f}",
                     *(f"{n:,}" for n in (result.elections, result.dropped, result.repeated)),
                     "–" if result.slowest_put_s is None else f"{result.slowest_put_s:.2f}",

@@ -11,7 +11,7 @@ import socket
 import ssl
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
@@ -137,7 +137,7 @@ class Worker:
                 self._fleet.reserved.append(job.id)
 
     def _attached(self, hello: w.AttachedHello, now_s: float) -> None:
-        self._fleet.connected += 1
+        self._fleet.connected[self.link.address] += 1
         if hello.session != self._session:
             self._session, self._job, self._unanswered = hello.session, None, {}
             self._submit(operations.Reserve([TUBE], timeout_ms=None), now_s)
@@ -165,7 +165,7 @@ class Worker:
 
     def _disconnect(self, now_s: float) -> None:
         if self.link.is_attached:
-            self._fleet.connected -= 1
+            self._fleet.connected[self.link.address] -= 1
             self._fleet.disconnects.append(self.link.address)
         self.close()
         self.link.lost(now_s, "")
@@ -186,8 +186,8 @@ class Fleet:
         self.selector = selectors.DefaultSelector()
         self.ready_to_connect: deque[Worker] = deque()
         self.handshakes: deque[Worker] = deque()
-        #: The number of workers that have a connection and a session.
-        self.connected = 0
+        #: The number of workers that have a connection and a session, by address.
+        self.connected = Counter(dict.fromkeys(addresses, 0))
         #: The number of workers that have ended.
         self.ended = 0
         #: The address of each connection that a worker has lost.
@@ -221,7 +221,7 @@ class Fleet:
 
     def worker_ended(self, worker: Worker) -> None:
         worker.close()
-        self.connected -= 1
+        self.connected[worker.link.address] -= 1
         self.ended += 1
         self._workers.remove(worker)
         self._workers.add(Worker(self))
