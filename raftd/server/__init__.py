@@ -14,7 +14,8 @@ Invariants:
 - Each client connection has limits on its pending requests and unsent replies. At a limit, the node
   stops reading from it.
 - The unsent replies of all clients share a memory budget. Above it, the slowest are disconnected.
-- All clients share a time budget per reactor iteration. Peer connections are exempt.
+- All clients share a time budget per reactor iteration, and new clients get what connected ones
+  leave. Peer connections are exempt.
 - With TLS, no data reaches a protocol before the handshake is complete.
 - A peer's messages reach the node only after its hello has been accepted.
 
