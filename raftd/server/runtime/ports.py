@@ -18,12 +18,24 @@ _BACKLOG = 1024
 MAX_ACCEPTS = 32
 
 
-class _ClientSocket(tcp.Server):
-    is_client = True  # see `IterationReactor`
+class ClientSocket:
+    """The socket of a client, which `IterationReactor` lets wait if the node is busy."""
+
+    #: Whether the node has started a TLS handshake that is not complete.
+    is_shaking_hands = False
 
 
-class _LocalClientSocket(unix.Server):
-    is_client = True
+class _TcpClientSocket(tcp.Server, ClientSocket):
+    pass
+
+
+class _UnixClientSocket(unix.Server, ClientSocket):
+    pass
+
+
+def mark_handshake(transport: object, is_in_progress: bool) -> None:
+    if isinstance(transport, ClientSocket):
+        transport.is_shaking_hands = is_in_progress
 
 
 class _BoundedPort(tcp.Port):
@@ -32,12 +44,12 @@ class _BoundedPort(tcp.Port):
         super().doRead()
 
 
-class _ClientPort(_BoundedPort):
-    transport = _ClientSocket
+class _TcpClientPort(_BoundedPort):
+    transport = _TcpClientSocket
 
 
-class _LocalClientPort(_BoundedPort, unix.Port):
-    transport = _LocalClientSocket
+class _UnixClientPort(_BoundedPort, unix.Port):
+    transport = _UnixClientSocket
 
 
 class _PortService(service.Service):
@@ -64,10 +76,10 @@ def listen_tcp(
     reactor: Reactor, interface: str, port: int, factory: Factory, is_for_clients: bool = False
 ) -> service.Service:
     """Return a service for a TCP port. The connections of clients yield to all others."""
-    port_type: Any = _ClientPort if is_for_clients else _BoundedPort
+    port_type: Any = _TcpClientPort if is_for_clients else _BoundedPort
     return _PortService(port_type(port, factory, _BACKLOG, interface, reactor))
 
 
 def listen_unix(reactor: Reactor, path: str, factory: Factory) -> service.Service:
     """Return a service for a Unix socket, which clients of the node's group can use."""
-    return _PortService(_LocalClientPort(path, factory, _BACKLOG, 0o660, reactor))
+    return _PortService(_UnixClientPort(path, factory, _BACKLOG, 0o660, reactor))

@@ -4,9 +4,9 @@
 are passed to connections without a logging context, because raftd's log messages identify their
 source. The reactor also measures how long it delays timers.
 
-Thousands of clients can send, or disconnect, at the same moment. Their sockets, which have the
-attribute `is_client`, are served for a limited time in each iteration. The remaining events are
-reported again by the next poll, and are then served first.
+Thousands of clients can send, or disconnect, at the same moment. Their sockets (`ports.py`) are
+served for a limited time in each iteration. The next poll reports the remaining events again, and
+they are then served first. Those of TLS handshakes are served last, except for the oldest.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from twisted.logger import Logger
 
 from raftd.common.clock import Clock
 from raftd.limits import CLIENT_BUDGET_MS
+from raftd.server.runtime.ports import ClientSocket
 from raftd.system.reactor import SystemReactor
 
 #: The maximum number of polls, and their maximum total duration in seconds, before pending calls
@@ -132,14 +133,16 @@ class IterationReactor(SystemReactor):
         if places := self._postponed:
             events.sort(key=lambda event: places.get(event[0], len(places)))
             self._postponed = {}
-        selectables, seconds = self._selectables, self.seconds
+        selectables, seconds, has_handshake = self._selectables, self.seconds, False
         for descriptor, event in events:
             if (selectable := selectables.get(descriptor)) is None:
                 continue  # an earlier event has closed it
-            if seconds() < clients_until_s or not hasattr(selectable, "is_client"):
+            if seconds() < clients_until_s or not isinstance(selectable, ClientSocket):
                 self._doReadOrWrite(selectable, descriptor, event)
-            else:
-                self._postponed[descriptor] = len(self._postponed)
+                continue
+            is_last = selectable.is_shaking_hands and has_handshake
+            has_handshake |= selectable.is_shaking_hands
+            self._postponed[descriptor] = len(self._postponed) + is_last * len(events)
 
     def _run_calls(self, calls: deque[_Call]) -> None:
         for _ in range(len(calls)):

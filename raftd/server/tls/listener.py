@@ -18,6 +18,7 @@ from raftd.config import TlsMode
 from raftd.limits import CLIENT_HELLO_TIMEOUT_S, HELLO_TIMEOUT_S
 from raftd.pki.certificate_loader import Context
 from raftd.server.client_limits import ConnectionLimiter
+from raftd.server.runtime.ports import mark_handshake
 from raftd.server.runtime.sockets import SocketTransport
 from raftd.server.tls.handshake_queue import TOO_MANY, HandshakeQueue
 from raftd.server.tls.transport import SecureTransport, TlsFactory, describe_tls_failure
@@ -186,6 +187,7 @@ class SecureListener(Factory):
 
     def start_handshake(self, protocol: _TlsDetector, data: bytes) -> None:
         self._set_timeout(protocol, self._timeout_s)
+        mark_handshake(protocol.transport, True)
         try:
             protocol.hand_off(self._tls, data)
         except Exception:  # the queue must still serve the other clients
@@ -196,6 +198,7 @@ class SecureListener(Factory):
         """Stop waiting for the handshake of a connection, and do not start it."""
         cancel_if_active(self._timeouts.pop(protocol, None))
         self._queue.remove(protocol)
+        mark_handshake(protocol.transport, False)
 
     def plain_text_received(self, protocol: _TlsDetector, data: bytes) -> None:
         connection = protocol.transport

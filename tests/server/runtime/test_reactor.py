@@ -12,6 +12,7 @@ from twisted.internet.task import Clock
 
 from raftd.limits import CLIENT_BUDGET_MS
 from raftd.server.runtime import reactor as module
+from raftd.server.runtime.ports import ClientSocket
 from raftd.server.runtime.reactor import (
     MAX_POLLS,
     MAX_POLLS_S,
@@ -60,18 +61,36 @@ def test_call_runs_after_all_events_of_poll(reactor):
     assert events[3:] == ["after the poll"] * 3
 
 
-def test_clients_take_turns_within_a_budget_and_do_not_delay_peers(reactor):
+class ClientReader(Reader, ClientSocket):
+    pass
+
+
+def serve(reactor, names, iterations):
+    """Return the readers that each iteration serves, if two events use up the budget.
+
+    "P" is a peer, digits are handshakes, and the others are connected clients.
+    """
     events: list[str] = []
     reactor.seconds = lambda: len(events) * CLIENT_BUDGET_MS / 1000 / 1.5
-    for name in "abcdeP":
-        reader = Reader(reactor, events)
+    for name in names:
+        reader = (Reader if name == "P" else ClientReader)(reactor, events)
         reader.doRead = partial(events.append, name)  # the descriptor stays readable
+        reader.is_shaking_hands = name.isdigit()
         reader.peer_socket.send(b"x")
-        if name != "P":
-            reader.is_client = True
-    for _ in range(4):
+    served = []
+    for _ in range(iterations):
+        events.clear()
         reactor.doIteration(0)
-    assert "".join(events) == "abP" + "cdP" + "eaP" + "bcP"
+        served.append("".join(events))
+    return served
+
+
+def test_clients_take_turns_within_a_budget_and_do_not_delay_peers(reactor):
+    assert serve(reactor, "abcdeP", 4) == ["abP", "cdP", "eaP", "bcP"]
+
+
+def test_handshakes_in_progress_yield_to_connected_clients_except_for_one(reactor):
+    assert serve(reactor, "1234567a", 2) == ["12", "3a"]
 
 
 def test_last_call_runs_before_next_poll(reactor):
