@@ -57,11 +57,12 @@ class Result(msgspec.Struct, frozen=True):
 class Trial:
     """A cluster and its fleet of `count` workers. Each event raises LocalError after a timeout."""
 
-    def __init__(self, server: ProductionServer, count: int) -> None:
+    def __init__(self, server: ProductionServer, count: int, aftermath_s: float) -> None:
         assert server.tls is not None
         self._server = server
         self._cluster = cluster = server.cluster
         self._count = count
+        self._aftermath_s = aftermath_s
         self._query = urlencode(server.tls._asdict())
         self._addresses = {node: cluster.address(node, "client") for node in cluster.nodes}
         # The workers do not verify the nodes, which would take much of their thread's time.
@@ -143,7 +144,7 @@ class Trial:
             cause()
             wait_for(are_all_back, _TIMEOUT_S, f"the workers ({event})")
             return_s = time.monotonic() - began_s
-            time.sleep(_AFTERMATH_S)
+            time.sleep(self._aftermath_s)
         return Result(
             event,
             moving if lost else self._count,
@@ -226,7 +227,7 @@ def run(workers: int, data: Path | None, console: Console) -> None:
     ):
         table.add_column(heading, no_wrap=True, justify="right")
     with ProductionServer(data) as server:
-        trial = Trial(server, workers)
+        trial = Trial(server, workers, _AFTERMATH_S)
         node_s, worker_s = trial.measure_handshake_s()
         table.caption = (
             f"A TLS handshake takes {node_s * 1e3:.1f} ms of the node's CPU time, and "
