@@ -11,7 +11,7 @@ from raftd.limits import LARGE_FLEET_SESSIONS
 from raftd.schema import operations
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.wire import client as w
-from tests.server.harness import Client, Listeners, put
+from tests.server.harness import TOKEN, Client, Listeners, put
 
 HOUR_MS = 3_600_000
 #: The newest level of the clients that need not ping within five seconds.
@@ -156,6 +156,14 @@ def test_client_that_gives_up_on_its_hello_is_dropped():
     assert listener.send(w.encode_hello(w.SessionHello("sim", bytes(16))), 2_000) == b""
     listener.protocol.hung_up(is_gone=False)
     assert listener.is_closed
+
+
+def test_late_hello_of_an_abandoned_connection_does_not_take_the_session(monkeypatch):
+    worker = Worker()
+    monkeypatch.setattr("raftd.server.native.hello.has_hung_up", lambda transport: True)
+    abandoned = worker.listeners.client()
+    assert abandoned.send(w.encode_hello(w.SessionHello("sim", TOKEN))) == b""
+    assert (abandoned.is_closed, worker.listener.is_closed) == (True, False)
 
 
 def test_session_survives_a_loss_of_the_quorum():

@@ -35,7 +35,7 @@ from raftd.schema.users import Login
 from raftd.server.auth.read_permissions import Permissions
 from raftd.server.connection import ClientConnection, ConnectionFactory
 from raftd.server.runtime.deferreds import wait_for
-from raftd.server.runtime.sockets import is_secure
+from raftd.server.runtime.sockets import has_hung_up, is_secure
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 
@@ -80,6 +80,9 @@ class HelloProtocol(ClientConnection):
         if isinstance(hello, w.ClientHello):
             hello = w.SessionHello(hello.cluster, b"", level=0)
         self._wants_session = bool(hello.session_token)
+        if self._wants_session and has_hung_up(self.transport):
+            self.hung_up(is_gone=False)
+            return
         self._wait_for_hello()  # for the check of the login
         try:
             self._check_hello(hello)
