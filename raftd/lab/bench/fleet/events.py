@@ -103,29 +103,31 @@ class Trial:
 
     def restart_all(self) -> Result:
         def restart() -> None:
-            for node in self._cluster.running.values():
-                node.kill()
-            self._server.restart()
+            self._cluster.close()
+            for node in self._cluster.nodes:
+                self._cluster.start(node)
 
         return self._observe("all nodes restart", restart, *self._cluster.nodes)
 
     def measure_handshake_s(self) -> tuple[float, float]:
-        """Return the CPU time of a TLS handshake for the node and for the worker, in memory."""
+        """Return the CPU time of the fastest of some handshakes, for the node and the worker."""
         files = self._cluster.directory / "tls"
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=files / "ca.pem")
         context.load_cert_chain(files / "node-1.pem", files / "node-1.key")
         context.verify_mode, context.num_tickets = ssl.CERT_REQUIRED, 0
-        totals_s = {True: 0.0, False: 0.0}
+        samples_s = []
         for _ in range(_MEASURED_HANDSHAKES):
             to_node, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
             client = self.fleet.context.wrap_bio(to_client, to_node)
             node = context.wrap_bio(to_node, to_client, server_side=True)
+            sample_s = {node: 0.0, client: 0.0}
             for side in client, node, client, node:
                 began_s = time.thread_time()
                 with suppress(ssl.SSLWantReadError):
                     side.do_handshake()
-                totals_s[side is node] += time.thread_time() - began_s
-        return totals_s[True] / _MEASURED_HANDSHAKES, totals_s[False] / _MEASURED_HANDSHAKES
+                sample_s[side] += time.thread_time() - began_s
+            samples_s.append((sample_s[node], sample_s[client]))
+        return min(samples_s, key=sum)
 
     def _observe(self, event: str, cause: Callable[[], object], *lost_nodes: int) -> Result:
         """Call `cause`, which ends `lost_nodes` if there are any, and wait for all workers."""
