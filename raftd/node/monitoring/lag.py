@@ -20,7 +20,7 @@ from raftd.node.state import NodeState
 #: Age of a report at which a node that has not reached it lags. The report follows the commit
 #: within a second.
 _MAX_LAG_MS = 4_000
-#: The limit for a new process, which has to replay its log and to receive the missed entries.
+#: The limit for a new process, which has to receive the missed entries.
 _MAX_FIRST_LAG_MS = 30_000
 #: A node has recovered once it has reached all reports within the first time, for the second time.
 _RECOVERED_LAG_MS, _RECOVERY_MS = 2_000, 5_000
@@ -88,7 +88,10 @@ class LagMonitor:
         if not self._is_cluster_stalled:
             self._followed_ms += step_ms
         # A follower applies entries before they are durable, until the leader stops sending more.
-        index = min(raft.log.applied_index, raft.log.durable_index)
+        # A new process first replays its log, as all others do after a restart of the cluster.
+        index = raft.log.durable_index
+        if self._catch_up.has_caught_up:
+            index = min(index, raft.log.applied_index)
         while reports and reports[0].stored_index <= index:
             reports.popleft()
         lag_ms = self._followed_ms - reports[0].received_ms if reports and not raft.is_leader else 0

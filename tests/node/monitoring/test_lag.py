@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from raftd.lab.sim.cluster import SimCluster
+from raftd.node.monitoring.lag import LagMonitor
 from raftd.node.monitoring.readiness import find_unready_reason
 from raftd.schema.commands import Put, Reserve
 
@@ -146,7 +149,21 @@ def test_new_process_has_longer_to_catch_up(cluster):
     assert cluster.run(4_000, cluster.lags)
 
 
-def test_workers_leave_gradually_and_receive_no_more_jobs(cluster):
+@pytest.mark.parametrize(("durable_index", "lags"), [(100, False), (99, True)])
+def test_long_replay_after_a_restart_is_not_a_lag(durable_index, lags):
+    log = SimpleNamespace(applied_index=1, durable_index=durable_index)
+    log.last_index = log.commit_index = 100
+    raft = Mock(log=log, now_ms=0, elapsed_ticks=0, election_ticks=25)
+    raft.is_leader = raft.is_sidelined = False
+    monitor = LagMonitor(Mock(raft=raft), Mock(has_caught_up=False))
+    monitor.position_received(100)
+    for _ in range(400):
+        raft.now_ms += 100
+        monitor.poll()
+    assert monitor.is_lagging == lags
+
+
+def test_workers_leave_over_several_iterations_and_receive_no_more_jobs(cluster):
     node, leader = cluster.follower, cluster[cluster.leader]
     for _ in range(600):
         cluster.submit(node, Reserve, None)
