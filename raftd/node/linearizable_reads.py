@@ -80,7 +80,8 @@ class Reads:
         for number, round_ in list(self._rounds.items()):
             if now_ms - round_.requested_ms <= self._timeout_ms:
                 continue
-            if self._raft.leader:
+            sessions = self._gateway.sessions
+            if self._raft.leader and any(read.session.number in sessions for read in round_.reads):
                 self._rounds[number] = _Round(round_.reads, now_ms, round_.serial)
                 self._raft.read_index(number)
             else:

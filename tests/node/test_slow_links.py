@@ -33,6 +33,27 @@ def test_slow_reply_to_a_repeated_read_counts():
     assert cluster.run(1_300, lambda: client.results)
 
 
+def test_read_of_a_client_that_has_left_is_not_repeated():
+    cluster = started()
+    node = follower(cluster)
+    client = Client(cluster, node)
+    cluster.network.extra_delay_us[node, cluster.leader] = 4_000_000
+    client.read(queries.list_tube_used)
+    cluster.run(100)
+    client.session.close()
+    cluster.run(600)
+    assert cluster[node].pending["reads in progress"] == 0
+
+
+def test_follower_reports_a_long_message_without_waiting_for_its_tick():
+    cluster = started()
+    node = cluster[follower(cluster)]
+    node.raft.tick(node.raft.config.heartbeat_ticks)
+    node.partial_message_received(cluster.leader)
+    cluster.run(0.1)
+    assert not node.raft.has_work()
+
+
 def put_large_batch(cluster):
     client = Client(cluster, cluster.leader)
     for _ in range(10):
