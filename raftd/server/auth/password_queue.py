@@ -123,7 +123,7 @@ class PasswordQueue:
         at_address, _ = keys = attempt.digest_keys
         if self._failures.count(at_address):
             return None
-        for key in keys:
+        for key in (at_address,) if self._failures.count(attempt.source) else keys:
             fast_hash, digest = self._digests.pop(key, (b"", b""))
             if fast_hash == self._fast_hash(attempt):
                 self._store_digest(attempt, digest, at_address, key)

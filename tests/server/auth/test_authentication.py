@@ -250,6 +250,15 @@ def test_each_hash_allows_at_most_one_guess_without_a_hash():
     assert len(passwords.results) == 2
 
 
+def test_address_with_failures_cannot_guess_without_a_hash():
+    passwords = Passwords()
+    passwords.submit("ann", "10.0.0.2")
+    passwords.finish()
+    passwords.record_result(False, "10.6.6.1", Login("password", "bob"))
+    passwords.submit("ann", "10.6.6.1")
+    assert len(passwords.results) == 1
+
+
 def test_guess_that_times_out_counts_as_failure():
     """Otherwise later guesses from the same addresses would take precedence over users."""
     passwords = Passwords()
