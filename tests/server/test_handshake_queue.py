@@ -63,12 +63,12 @@ class Connection:
         self.node.closed.append((self.name, reason))
 
 
-def test_handshakes_beyond_the_budget_wait_and_the_newest_goes_first():
+def test_handshakes_follow_all_reads_and_the_newest_goes_first():
     node = Node()
     for name in "abcdefg":
         node.connect(name)
-    assert node.log == ["a", "b"]
-    assert node.run(4) == ["g", "fe", "dc", ""]
+    assert not node.log
+    assert node.run(5) == ["gf", "ed", "cb", "a", ""]
     assert not node.clock.calls
 
 
@@ -85,7 +85,6 @@ def test_no_handshake_starts_for_a_client_that_has_left():
     with socket.create_server(("127.0.0.1", 0)) as server:
         with socket.create_connection(server.getsockname()) as client:
             accepted, _ = server.accept()
-            node.connect("a")
             node.connect("b")
             node.queue.remove(node.connect("lost"))
             node.connect("unread", SimpleNamespace(socket=accepted))
@@ -97,7 +96,9 @@ def test_no_handshake_starts_for_a_client_that_has_left():
 
 def test_oldest_waiting_connection_makes_room_but_not_a_started_one():
     node = Node(cost_ms=2 * CLIENT_BUDGET_MS)
-    for number in range(MAX_WAITING + 2):
+    node.connect("0")
+    node.run(1)
+    for number in range(1, MAX_WAITING + 2):
         node.connect(str(number))
     assert (node.log, node.closed) == (["0"], [("1", TOO_MANY)])
 
@@ -106,6 +107,7 @@ def test_oldest_waiting_connection_makes_room_but_not_a_started_one():
 def test_started_handshakes_are_limited_and_only_stalled_ones_are_closed(is_stalled):
     node = Node(cost_ms=0)
     first, *_ = [node.connect(str(number)) for number in range(MAX_STARTED)]
+    node.run(1)
     node.connect("new")
     assert (node.run(3), node.closed) == (["", "", ""], [])
     if is_stalled:
@@ -113,4 +115,4 @@ def test_started_handshakes_are_limited_and_only_stalled_ones_are_closed(is_stal
     else:
         node.queue.remove(first)
     assert "".join(node.run(2)) == "new"
-    assert node.closed == [("0", TOO_MANY)] * is_stalled
+    assert node.closed == [(str(MAX_STARTED - 1), TOO_MANY)] * is_stalled

@@ -238,6 +238,7 @@ def test_budget_counts_encrypted_replies(node, tmp_path):
             with suppress(SSL.WantReadError):
                 client.do_handshake()
             transport.doRead()
+            node.cluster.run(0.001)  # a handshake starts at the end of the iteration
             transport.doWrite()
         client.sendall(b"peek 1\r\n")
         transport.doRead()

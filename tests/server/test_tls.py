@@ -76,10 +76,12 @@ class Transport(MemoryTransport):
     """A transport that delivers data to the current protocol of the connection."""
 
     protocol: Any
+    clock: Clock
 
     def receive(self, data: bytes) -> None:
         if not self.disconnecting:
             self.protocol.dataReceived(data)
+            self.clock.advance(0)  # a handshake starts at the end of the iteration
 
     def lose(self) -> None:
         self.protocol.connectionLost(connectionDone)
@@ -110,6 +112,7 @@ class TlsListenerTests(SynchronousTestCase):
 
     def connect(self, listener: SecureListener) -> Transport:
         transport = Transport()
+        transport.clock = self.clock
         transport.protocol = listener.buildProtocol(ADDRESS)
         transport.protocol.makeConnection(transport)
         return transport
@@ -154,7 +157,6 @@ class TlsListenerTests(SynchronousTestCase):
         self.assertEqual(self.factory.received[1:], [b"hello"])
         transport.lose()
         self.assertEqual(self.factory.received[2:], ["lost"])
-        self.clock.advance(0)  # the end of the iteration
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def revoke(self, certificate: x509.Certificate) -> None:
@@ -226,7 +228,7 @@ class TlsListenerTests(SynchronousTestCase):
         transports = []
         for protocol in admitted[:4]:
             transports.append(Transport())
-            transports[-1].protocol = protocol
+            transports[-1].protocol, transports[-1].clock = protocol, self.clock
             protocol.makeConnection(transports[-1])
         self.exchange(self.client(), transports[0])
         transports[1].lose()
@@ -308,7 +310,6 @@ class TlsListenerTests(SynchronousTestCase):
                 if piece:
                     transport.receive(bytes(piece))
             transport.lose()
-        self.clock.advance(0)  # the end of the iteration
         self.assertEqual((self.factory.received, self.clock.getDelayedCalls()), ([], []))
 
 

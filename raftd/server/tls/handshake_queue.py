@@ -62,13 +62,16 @@ class HandshakeQueue:
             self._close(next(iter(self._waiting)))
 
     def request_turn(self, connection: NewConnection) -> None:
-        """Start the handshake of a connection now if the node has time, and otherwise later."""
+        """Queue the handshake of a connection that has sent its first data.
+
+        Even an idle node first reads its other sockets, or their data would wait behind handshakes.
+        """
         self._ready[connection] = None
         if not self._is_scheduled:
-            self._start_handshakes(at_least_one=False)
+            self._schedule()
 
     def remove(self, connection: NewConnection) -> None:
-        """Forget a connection that has closed, or that needs no handshake any more."""
+        """Forget a connection that has closed, or whose handshake is complete."""
         self._waiting.pop(connection, None)
         self._ready.pop(connection, None)
         self._started.pop(connection, None)
@@ -77,18 +80,18 @@ class HandshakeQueue:
         self._is_scheduled = True
         self._limiter.call_after_clients(self._start_handshakes)
 
-    def _start_handshakes(self, at_least_one: bool = True) -> None:
-        self._is_scheduled = False
+    def _start_handshakes(self) -> None:
+        self._is_scheduled, is_first = False, True
         while self._ready:
             now_s = self._clock.seconds()
-            if not (at_least_one or self._limiter.has_time_budget(now_s)):
+            if not (is_first or self._limiter.has_time_budget(now_s)):
                 self._schedule()
                 return
             if not self._make_room(now_s):
                 self._is_scheduled = True
                 self._clock.callLater(_RETRY_S, self._schedule)
                 return
-            at_least_one = False
+            is_first = False
             connection, _ = self._ready.popitem()
             del self._waiting[connection]
             if has_hung_up(connection.transport):
