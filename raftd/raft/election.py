@@ -293,6 +293,10 @@ class Election:
         # R4: the term and the vote stay unchanged. Otherwise a pre-candidate that cannot win would
         # still raise the terms of other nodes, and so depose their leader.
         raft.send(sender, PreVoteReply(message.term if granted else raft.term, granted))
+        # Pre-votes often cross on busy nodes. If both continued, they would split the vote.
+        is_rival = raft.role is Role.PRE_CANDIDATE and not self._awaits_votes
+        if granted and is_rival and sender < raft.node:
+            raft.become(Role.FOLLOWER, 0, f"node {sender} has started a pre-vote too")
 
     def request_vote_received(self, sender: int, message: RequestVote) -> None:
         raft = self._raft

@@ -318,7 +318,8 @@ def test_r06_pre_candidates_forget_a_failed_leader():
         cluster[node].election.campaign("both at once")
         assert cluster[node].leader == 0
     cluster.settle()
-    assert cluster[1].term == cluster[2].term == 2  # both nodes won their pre-vote
+    assert cluster[1].term == cluster[2].term == 2
+    assert cluster.leaders() == [1]  # node 2 has abandoned its pre-vote
     cluster.tick(6 * T)
     assert len(cluster.leaders()) == 1
 
