@@ -82,4 +82,5 @@ def listen_tcp(
 
 def listen_unix(reactor: Reactor, path: str, factory: Factory) -> service.Service:
     """Return a service for a Unix socket, which clients of the node's group can use."""
-    return _PortService(_UnixClientPort(path, factory, _BACKLOG, 0o660, reactor))
+    port_type: Any = _UnixClientPort  # Twisted also accepts a path as text
+    return _PortService(port_type(path, factory, _BACKLOG, 0o660, reactor))

@@ -111,7 +111,7 @@ class _TlsDetector(Protocol):
         data, self.first_flight = self.first_flight, b""
         self._listener.start_handshake(self, data)
 
-    def hand_off(self, factory: Factory, data: bytes = b"") -> None:
+    def hand_off(self, factory: Factory | TlsFactory, data: bytes = b"") -> None:
         """Pass the connection to a protocol built by `factory`."""
         self.is_handed_off = True
         protocol = factory.buildProtocol(self.address)

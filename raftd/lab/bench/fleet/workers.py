@@ -34,7 +34,7 @@ _TICK_S = 0.1
 #: Seconds per iteration for opening connections, and again for handshakes. Real workers have their
 #: own processors, so those that connect must not delay the pings of the others.
 _BUDGET_S = 0.005
-#: No connection is opened while so many nodes' replies wait for this thread to verify them.
+#: The number of handshakes that wait for this thread, at which it stops opening connections.
 _MAX_HANDSHAKES = 1_000
 _RECEIVE_BYTES = 16 << 10
 
