@@ -20,8 +20,8 @@ from raftd.cli.testing.demo_runner import Demo
 from raftd.client.admin_connection import NoReply
 from raftd.errors import LoadError
 from raftd.lab.bench.loaders.generator import LoadResult, Spec, run
-from raftd.lab.bench.processes import cpu_time_s
 from raftd.lab.bench.rounds import Round, ServerResults
+from raftd.lab.bench.servers.processes import cpu_time_s
 from raftd.lab.workload import Workload
 from raftd.testing.node_stats import fetch_stats
 

@@ -29,7 +29,7 @@ from raftd.celery import configure
 from raftd.cli.security.roles import find_default_tubes, find_grants
 from raftd.client.admin_connection import AdminConnection
 from raftd.client.credentials import CredentialFiles
-from raftd.lab.bench.processes import ProcessGroup, cpu_time_s
+from raftd.lab.bench.servers.processes import ProcessGroup, cpu_time_s
 from raftd.lab.bench.servers.rabbitmq import RabbitmqServer
 from raftd.lab.bench.servers.raftd import RaftdServer
 from raftd.lab.secure_cluster import CLIENT_USER, SecureCluster

@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from raftd.client import Client
-from raftd.lab.bench.processes import ProcessGroup
+from raftd.lab.bench.servers.processes import ProcessGroup
 from raftd.lab.bench.servers.redis import RedisServer
 from raftd.testing.local_cluster import wait_for
 from tests.frameworks.measure import print_rounds, run_raftd

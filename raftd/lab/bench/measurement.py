@@ -15,9 +15,9 @@ import msgspec
 from raftd.common import exit_signals
 from raftd.errors import LoadError, LocalError
 from raftd.lab.bench.loaders.generator import LoadResult, Spec
-from raftd.lab.bench.processes import cpu_time_s
 from raftd.lab.bench.rounds import Round, Row
 from raftd.lab.bench.servers.base import Server
+from raftd.lab.bench.servers.processes import cpu_time_s
 
 _POLL_S = 0.1
 #: Seconds to wait for the expected job count. Some servers update it asynchronously.

@@ -28,9 +28,9 @@ from raftd.lab.bench.capacity.usage import (
     measure_disk,
     measure_memory,
 )
-from raftd.lab.bench.processes import ProcessGroup, written_bytes
 from raftd.lab.bench.servers.base import NotInstalled
 from raftd.lab.bench.servers.nats import NatsServer
+from raftd.lab.bench.servers.processes import ProcessGroup, written_bytes
 from raftd.limits import MIN_FREE_DISK_BYTES, MIN_STORED_BODY_BYTES, SNAPSHOT_LOG_BYTES
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalCluster, wait_for

@@ -1,7 +1,7 @@
 """The servers that `raftd bench` runs on loopback, one module per system.
 
 Each module starts and stops its system behind a common interface, so one measurement works for all
-systems. Read `base.py` for that interface, then `raftd.py`.
+systems. Read `base.py` for that interface, then `raftd.py`. `processes.py` runs the processes.
 """
 
 from __future__ import annotations

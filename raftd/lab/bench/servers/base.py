@@ -16,8 +16,8 @@ from typing import Any, Self, TypeVar
 from raftd.client.tls import TlsFiles
 from raftd.errors import LoadError, LocalError
 from raftd.lab.bench.loaders.generator import Protocol
-from raftd.lab.bench.processes import ProcessGroup, written_bytes
 from raftd.lab.bench.rounds import ProcessCounts
+from raftd.lab.bench.servers.processes import ProcessGroup, written_bytes
 from raftd.lab.secure_cluster import create_certificates
 from raftd.testing.local_cluster import wait_for
 

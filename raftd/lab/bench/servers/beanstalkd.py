@@ -6,7 +6,6 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from raftd.lab.bench.loaders.beanstalkd import BeanstalkdConnection
-from raftd.lab.bench.processes import ProcessGroup
 from raftd.lab.bench.servers.base import (
     HOST,
     ExternalServer,
@@ -14,6 +13,7 @@ from raftd.lab.bench.servers.base import (
     find_version,
     is_listening,
 )
+from raftd.lab.bench.servers.processes import ProcessGroup
 from raftd.testing.local_cluster import free_ports
 
 

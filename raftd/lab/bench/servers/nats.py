@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from raftd.lab.bench.loaders.nats import CONSUMER, NatsConnection
-from raftd.lab.bench.processes import ProcessGroup
 from raftd.lab.bench.servers.base import (
     HOST,
     ExternalServer,
@@ -18,6 +17,7 @@ from raftd.lab.bench.servers.base import (
     is_listening,
     parse_version,
 )
+from raftd.lab.bench.servers.processes import ProcessGroup
 from raftd.lab.secure_cluster import CLIENT_NAME
 from raftd.testing.local_cluster import free_ports
 

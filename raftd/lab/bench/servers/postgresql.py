@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from raftd.lab.bench.loaders.postgresql import SCHEMA, USER, PostgresqlConnection
-from raftd.lab.bench.processes import ProcessGroup
 from raftd.lab.bench.servers.base import (
     HOST,
     ExternalServer,
@@ -21,6 +20,7 @@ from raftd.lab.bench.servers.base import (
     parse_version,
     run_program,
 )
+from raftd.lab.bench.servers.processes import ProcessGroup
 from raftd.lab.secure_cluster import CLIENT_NAME
 from raftd.testing.local_cluster import free_ports
 

@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 
 from raftd.lab.bench.loaders.amqp import AmqpConnection
-from raftd.lab.bench.processes import ProcessGroup
 from raftd.lab.bench.servers.base import HOST, ExternalServer, NotInstalled, find_program
+from raftd.lab.bench.servers.processes import ProcessGroup
 from raftd.lab.secure_cluster import CLIENT_NAME
 from raftd.testing.local_cluster import free_ports
 

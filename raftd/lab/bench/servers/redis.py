@@ -6,13 +6,13 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from raftd.lab.bench.loaders.redis import RedisConnection
-from raftd.lab.bench.processes import ProcessGroup
 from raftd.lab.bench.servers.base import (
     HOST,
     ExternalServer,
     find_program,
     find_version,
 )
+from raftd.lab.bench.servers.processes import ProcessGroup
 from raftd.testing.local_cluster import free_ports
 
 _SETTINGS = (
