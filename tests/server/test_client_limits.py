@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import resource
-from collections.abc import Callable
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -15,51 +14,7 @@ from raftd.server.client_limits import (
     RESERVED_DESCRIPTORS,
     ConnectionLimiter,
 )
-
-
-class IterationClock:
-    """A clock whose time advances within a loop iteration, and whose calls run in the next one."""
-
-    def __init__(self) -> None:
-        self.now_s = 0.0
-        self.calls: list[Callable[[], None]] = []
-
-    def seconds(self) -> float:
-        return self.now_s
-
-    def callLater(self, seconds: float, call: Callable[[], None]) -> None:
-        assert seconds == 0
-        self.calls.append(call)
-
-    def next_iteration(self) -> None:
-        calls, self.calls = self.calls, []
-        for call in calls:
-            call()
-
-
-class BusyClient:
-    """A connection with a number of requests, each of which takes `cost_ms`."""
-
-    def __init__(
-        self,
-        name: str,
-        clock: IterationClock,
-        limiter: ConnectionLimiter,
-        requests: int,
-        cost_ms: float,
-        log: list[str],
-    ) -> None:
-        self.name, self.clock, self.limiter = name, clock, limiter
-        self.requests, self.cost_ms, self.log = requests, cost_ms, log
-
-    def resume(self) -> None:
-        while self.requests:
-            if not self.limiter.has_time_budget(self.clock.seconds()):
-                self.limiter.wait(self)
-                return
-            self.requests -= 1
-            self.clock.now_s += self.cost_ms / 1000
-            self.log.append(self.name)
+from tests.server.harness import BusyClient, IterationClock
 
 
 class ConnectionLimiterTests(SynchronousTestCase):

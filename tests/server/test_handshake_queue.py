@@ -16,7 +16,7 @@ from raftd.server.tls.handshake_queue import (
     TOO_MANY,
     HandshakeQueue,
 )
-from tests.server.test_client_limits import BusyClient, IterationClock
+from tests.server.harness import BusyClient, IterationClock
 
 
 class Clock(IterationClock):

@@ -22,7 +22,7 @@ from raftd.common.console_width import ensure_width
 from raftd.errors import LocalError, RaftdError
 from raftd.lab.bench.fleet.workers import TUBE, Fleet
 from raftd.lab.bench.servers.production import ProductionServer
-from raftd.server.client_limits import RESERVED_DESCRIPTORS, max_client_connections
+from raftd.system.processes import adjust_descriptor_limit
 from raftd.testing.local_cluster import wait_for
 
 #: Seconds in which the workers must return, and the nodes must start.
@@ -31,6 +31,8 @@ _TIMEOUT_S = 120.0
 #: a node after 4 s, and an abandoned session ends after 5 s.
 _AFTERMATH_S = 6.0
 _PUT_INTERVAL_S = 0.05
+#: The open files that this process and a node need besides those of the workers.
+_OTHER_FILES = 300
 _TTR_S = 86_400
 _JOBS_PER_PUT = 100
 _MEASURED_HANDSHAKES = 100
@@ -216,11 +218,8 @@ EVENTS = (Trial.start, Trial.deploy, Trial.stop_follower, Trial.kill_leader, Tri
 
 def run(workers: int, data: Path | None, console: Console) -> None:
     """Run the benchmark and print a table. Raises LocalError."""
-    if workers > max_client_connections():
-        raise LocalError(
-            f"{workers:,} workers need more open files: "
-            f"run `ulimit -n {workers + RESERVED_DESCRIPTORS}`"
-        )
+    if (files := workers + _OTHER_FILES) > adjust_descriptor_limit():
+        raise LocalError(f"{workers:,} workers need more open files: run `ulimit -n {files}`")
     table = Table(box=box.SIMPLE)
     table.add_column("event", no_wrap=True)
     for heading in (

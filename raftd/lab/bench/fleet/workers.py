@@ -39,7 +39,7 @@ _MAX_HANDSHAKES = 1_000
 _RECEIVE_BYTES = 16 << 10
 
 
-class Worker:
+class LightWorker:
     """A client that reserves one job, and holds it until it is stopped."""
 
     def __init__(self, fleet: Fleet) -> None:
@@ -184,8 +184,8 @@ class Fleet:
         self.context = context
         self.random = Random()
         self.selector = selectors.DefaultSelector()
-        self.ready_to_connect: deque[Worker] = deque()
-        self.handshakes: deque[Worker] = deque()
+        self.ready_to_connect: deque[LightWorker] = deque()
+        self.handshakes: deque[LightWorker] = deque()
         #: The number of workers that have a connection and a session, by address.
         self.connected = Counter(dict.fromkeys(addresses, 0))
         #: The number of workers that have ended.
@@ -194,9 +194,9 @@ class Fleet:
         self.disconnects: list[HostPort] = []
         #: The id of each job that a worker has received.
         self.reserved: list[int] = []
-        self._workers: set[Worker] = set()
+        self._workers: set[LightWorker] = set()
         self._calls: deque[Callable[[], object]] = deque()
-        self._stopping: deque[Worker] = deque()
+        self._stopping: deque[LightWorker] = deque()
         self._is_running = True
         self._thread = threading.Thread(target=self._run, name="fleet", daemon=True)
 
@@ -213,18 +213,18 @@ class Fleet:
 
     def start(self, count: int) -> None:
         """Start `count` workers at once."""
-        self._calls.append(lambda: self._workers.update(Worker(self) for _ in range(count)))
+        self._calls.append(lambda: self._workers.update(LightWorker(self) for _ in range(count)))
 
     def deploy(self) -> None:
         """Replace all workers at once."""
         self._calls.append(lambda: self._stopping.extend(self._workers))
 
-    def worker_ended(self, worker: Worker) -> None:
+    def worker_ended(self, worker: LightWorker) -> None:
         worker.close()
         self.connected[worker.link.address] -= 1
         self.ended += 1
         self._workers.remove(worker)
-        self._workers.add(Worker(self))
+        self._workers.add(LightWorker(self))
 
     def _run(self) -> None:
         tick_s = 0.0
@@ -240,12 +240,12 @@ class Fleet:
                 tick_s = now_s + _TICK_S
                 for worker in [worker for worker in self._workers if worker.due_s <= now_s]:
                     worker.tick(time.monotonic())
-            _serve(self.handshakes, Worker.continue_handshake)
+            _serve(self.handshakes, LightWorker.continue_handshake)
             if len(self.handshakes) < _MAX_HANDSHAKES:
-                _serve(self.ready_to_connect, Worker.connect)
+                _serve(self.ready_to_connect, LightWorker.connect)
 
 
-def _serve(workers: deque[Worker], step: Callable[[Worker, float], None]) -> None:
+def _serve(workers: deque[LightWorker], step: Callable[[LightWorker, float], None]) -> None:
     until_s = time.monotonic() + _BUDGET_S
     while workers and (now_s := time.monotonic()) < until_s:
         step(workers.popleft(), now_s)
