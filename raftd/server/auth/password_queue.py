@@ -26,6 +26,9 @@ from raftd.wire.validation import is_user_name
 #: Maximum number of queued passwords per address, and of addresses.
 MAX_PASSWORDS_PER_ADDRESS = 4
 MAX_QUEUED_ADDRESSES = 256
+#: While fewer passwords are queued in total, an address without failures can queue more for the
+#: same user. They usually come from one application, and the first hash then answers all of them.
+MAX_QUEUED_PASSWORDS = 1_024
 #: Maximum number of queued logins that complete in one reactor iteration.
 _LOGINS_PER_ITERATION = 16
 
@@ -104,7 +107,7 @@ class PasswordQueue:
         digest = self._find_digest(attempt)
         if digest is not None:
             done(Login("password", user, digest))
-        elif self._has_room(source):
+        elif self._has_room(source) or self._can_join(attempt):
             self._passwords.setdefault(source, deque()).append(attempt)
             self._hash_next()
         else:
@@ -148,6 +151,16 @@ class PasswordQueue:
         for attempt in self._passwords.pop(worst):
             self._report_login(attempt.done, None)
         return True
+
+    def _can_join(self, attempt: _Attempt) -> bool:
+        """Return whether an attempt can wait beyond the limit of its address.
+
+        The password must not decide this, or a rejection would reveal that a guess is wrong.
+        """
+        queue = self._passwords.get(attempt.source)
+        if not queue or queue[-1].user != attempt.user or self._failures.count(attempt.source):
+            return False
+        return sum(map(len, self._passwords.values())) < MAX_QUEUED_PASSWORDS
 
     def _hash_next(self) -> None:
         """Start hashing the next eligible attempt's password, unless a hash is in progress."""

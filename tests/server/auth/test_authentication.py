@@ -22,6 +22,7 @@ from raftd.server.auth.login_failures import (
 from raftd.server.auth.password_queue import (
     MAX_PASSWORDS_PER_ADDRESS,
     MAX_QUEUED_ADDRESSES,
+    MAX_QUEUED_PASSWORDS,
     PasswordQueue,
 )
 
@@ -235,6 +236,17 @@ def test_fleet_on_many_machines_logs_in_with_one_hash():
     passwords.clock.advance(0)
     passwords.submit("app", "10.0.2.1")
     assert passwords.results == [("app", Login("password", "app", b"digest"))] * 201
+    assert not passwords.hashing
+
+
+def test_many_connections_of_one_machine_wait_for_the_first_hash():
+    passwords = Passwords()
+    for _ in range(1 + MAX_QUEUED_PASSWORDS + 1):
+        passwords.submit("app", "10.0.0.1")
+    assert passwords.results == [("app", None)]
+    passwords.finish()
+    passwords.clock.advance(0)
+    assert sum(login is not None for _, login in passwords.results) == 1 + MAX_QUEUED_PASSWORDS
     assert not passwords.hashing
 
 
