@@ -164,6 +164,7 @@ def test_late_hello_of_an_abandoned_connection_does_not_take_the_session(monkeyp
     abandoned = worker.listeners.client()
     assert abandoned.send(w.encode_hello(w.SessionHello("sim", TOKEN))) == b""
     assert (abandoned.is_closed, worker.listener.is_closed) == (True, False)
+    assert Client(worker.listeners.client(), b"new session here").hello.epoch == 1
 
 
 def test_session_survives_a_loss_of_the_quorum():

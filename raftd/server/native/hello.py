@@ -80,7 +80,9 @@ class HelloProtocol(ClientConnection):
         if isinstance(hello, w.ClientHello):
             hello = w.SessionHello(hello.cluster, b"", level=0)
         self._wants_session = bool(hello.session_token)
-        if self._wants_session and has_hung_up(self.transport):
+        # A script can open a new session, send its requests and half-close all at once.
+        is_resumed = hello.session_token in self.node.machine.clients.by_token
+        if is_resumed and has_hung_up(self.transport):
             self.hung_up(is_gone=False)
             return
         self._wait_for_hello()  # for the check of the login

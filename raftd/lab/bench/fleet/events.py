@@ -148,7 +148,7 @@ class Trial:
             cause()
             wait_for(are_all_back, _TIMEOUT_S, f"the workers ({event})")
             return_s = time.monotonic() - began_s
-            time.sleep(self._aftermath_s)
+            time.sleep(self._aftermath_s)  # a late drop or repetition must count too
         return Result(
             event,
             moving if lost else self._count,
