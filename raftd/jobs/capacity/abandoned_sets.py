@@ -26,12 +26,14 @@ _IDLE_BYTES_PER_JOB = COUNTED_RESULT_SETS_SHARE * sizes.JOB
 
 
 def count_exempt_bytes(queue: Queue) -> int:
-    """Return the memory of abandoned result sets that does not count toward the memory limit.
+    """Return the bytes of uncollected results that do not count toward the memory limit.
 
-    A result set is the results that one parent job or chord needs. If the parent is dead or buried,
-    all of it is exempt. Result sets without a new result for an hour may be waiting for a backlog,
-    so their exempt total shrinks by a fixed amount for each ready or reserved job. At older feature
-    levels, return 0.
+    These are the results that parent jobs and chords are collecting, but will not read soon. If a
+    parent is dead or buried, all its results are exempt. Those of parents and chords without a new
+    result for an hour may only be waiting for a backlog. Their exempt total therefore shrinks, down
+    to 0, by a fixed amount for each ready or reserved job. Below feature level 11, return 0.
+
+    This first updates which parents and chords are marked as abandoned.
     """
     _classify_changed(queue)  # at all levels, so that an upgrade need not visit them all
     if not queue.rules.exempts_abandoned_sets:
@@ -47,13 +49,17 @@ def count_exempt_bytes(queue: Queue) -> int:
 
 
 def find_displaced(queue: Queue) -> ResultSet | None:
-    """Return an abandoned result set to evict because jobs need its memory, or None.
+    """Return an abandoned result set to evict because jobs need its memory, or None. Do not evict.
 
     A result set is the results that one parent job or chord needs. It is abandoned if the parent is
-    dead or buried, or no result has arrived for an hour. One is returned only if the feature level
-    allows it, jobs plus result sets (counted up to 12/16 of the limit) exceed the memory limit, and
-    the abandoned ones take more than 1/16 of it. Those of dead or buried parents go first, and then
-    the largest.
+    dead or buried, or no result has arrived for an hour. Return None unless all of these hold:
+
+    - The feature level is at least 11.
+    - Jobs plus all result sets, which count for at most 12/16 of the memory limit, exceed the
+      limit.
+    - The abandoned result sets together take more than 1/16 of the limit.
+
+    Choose the largest of those with a dead or buried parent, or else the largest abandoned one.
     """
     result_sets, pool, limit_bytes = (
         queue.result_sets,
@@ -73,10 +79,11 @@ def find_displaced(queue: Queue) -> ResultSet | None:
 
 
 def find_next_idle_ms(queue: Queue) -> int | None:
-    """Return the log time at which the next result set will have had no new result for an hour.
+    """Return the earliest log time at which a result set will have had no new result for an hour.
 
-    A result set is the results that one parent job or chord needs. Those that are already marked as
-    abandoned are ignored. Return None if there is no other, or the feature level lacks this rule.
+    A result set is the results that one parent job or chord needs. The time can be in the past.
+    This first updates which result sets are marked as abandoned (for example because the parent is
+    dead), and ignores those. Return None if no other exists, or below feature level 11.
     """
     _classify_changed(queue)
     oldest = queue.result_sets.active.min()
@@ -126,10 +133,10 @@ def _is_parent_stopped(queue: Queue, id: int) -> bool:
 
 
 def _find_newest_ms(queue: Queue, results: ResultSet) -> int:
-    """Return the log time of the newest of the `results` that one parent job or chord needs.
+    """Return the log time at which the newest of the `results` of one parent or chord was stored.
 
-    A parent's children can finish in any order, so this scans them, and caches the time in
-    `results`.
+    For a chord, that is one lookup. A parent's children can finish in any order, so for a parent
+    this scans all results, and caches the time in `results`.
     """
     if results.key[0]:
         return queue.jobs[results.newest_id].created_ms

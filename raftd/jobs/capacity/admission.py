@@ -27,10 +27,14 @@ def find_payer(queue: Queue, session: AnySession) -> User | None:
 def is_follow_up(queue: Queue, session: AnySession, claim: bool | None = None) -> bool:
     """Return whether a put comes from a running task, and may therefore exceed the space limits.
 
-    `claim` is the client's own answer. If it is None, the put qualifies if the session has a
-    reserved job. True is believed if the user has the right to reserve jobs. It needs no
-    reservation, because Celery deletes a job before its task runs. Below feature level 9, no put
-    qualifies.
+    `claim` is whether the client has marked the put as coming from a task:
+
+    - None (not specified): return whether the session has a reserved job.
+    - False: return False.
+    - True: return whether the user has the right to reserve jobs. No reserved job is required,
+      because Celery deletes a job before its task runs.
+
+    Below feature level 9, always return False.
     """
     if not queue.rules.enforces_limits:
         return False
@@ -54,12 +58,14 @@ def is_at_limit(queue: Queue, cost: Cost) -> bool:
 
 
 def is_from_producer(queue: Queue, session: AnySession | None, put: object) -> bool:
-    """Return whether a put is new work from a producer, which is rejected first at a limit.
+    """Return whether `put` is new work from a producer, which is rejected first when space is low.
 
-    That excludes a put from a running task, a put that stores a framework's result, and a duplicate
-    of an existing unique job. Below feature level 9, the last two count as new work. A node calls
-    this before the put is in the log, so `session` may be None. The put then comes from a running
-    task only if its client has marked it so.
+    Return False if it comes from a running task. From feature level 9, also return False if it
+    stores a framework's result, or if its unique key is taken and it does not replace that job.
+    Below that level, these two always count as new work.
+
+    A node calls this before the put is in the log, so `session` may be None. The put then comes
+    from a running task only if its client has marked it so.
     """
     claim = None
     if isinstance(put, Put):
@@ -80,15 +86,16 @@ def admit_put(
     running_job: int = 0,
     bulk: list[int] | None = None,
 ) -> Rejection | None:
-    """Check a session's put against all limits. Return its rejection, or charge it and return None.
+    """Check a session's put against all limits. Return None if it is accepted, or the error reply.
 
-    The put is charged to the queue's size and to the quota of the session's user. A full tube may
-    evict old jobs for it.
+    This inserts no job. It adds `cost` to the queue's size and charges the user's quota. If a tube
+    is full and its policy allows it, old jobs are evicted to make room.
 
-    A put from a running task may use extra room beyond the space limits. `claim` is whether the
-    client has marked the put as such. If it is None, the put qualifies if the session has a
-    reserved job. `running_job` is the id of the task's job, which gives later stages of a pipeline
-    more room. It defaults to the session's reserved job if there is exactly one.
+    A put from a running task may use extra room beyond the memory and disk limits. `claim` is
+    whether the client has marked the put as coming from a task; True counts only if the user may
+    reserve jobs. With None, a session that has a reserved job counts as a task. `running_job` is
+    the id of the task's job, by default the session's only reserved job. The later its stage in a
+    pipeline, the more room it has.
 
     To check several puts together, pass their total as `cost` and their body sizes as `bulk`. They
     are accepted only if all fit without evicting a job. Otherwise, nothing changes.
@@ -109,16 +116,16 @@ def admit(
     running_job: int = 0,
     bulk: list[int] | None = None,
 ) -> Rejection | None:
-    """Check a request against all limits. Return its rejection, or charge it and return None.
+    """Check a request against all limits. Return None if it is accepted, or the error reply.
 
-    An accepted request is charged to the quota of `payer` and to the queue's size. If the policy of
-    a full tube allows it, old jobs are evicted from that tube to make room. A rejection for lack of
-    space is recorded in the queue, and can start the state of low memory.
+    This inserts no job. It adds `cost` to the queue's size, and charges the quota of `payer`, if
+    any. If a tube is full and its policy allows it, old jobs are evicted to make room. A rejection
+    for lack of memory is recorded, and can cause later puts of producers to be rejected too.
 
-    `is_started` means that a running task sends the request, which may then use the extra room
-    beyond the limits. Later stages of a pipeline have more of it, so pass the task's job as
-    `running_job`. At a limit, this sets `cost.depth` to the stage of the new jobs, which the caller
-    must store with `depths.record`.
+    `is_started` means that a running task sends the request, which may then use extra room beyond
+    the memory and disk limits. Later stages of a pipeline have more room, so pass the id of the
+    task's job as `running_job`. If space is short, this then sets `cost.depth` to the stage of the
+    new jobs, which the caller must store with `depths.record`.
 
     To check several puts together, pass their total as `cost` and their body sizes as `bulk`. They
     are accepted only if all fit without evicting a job. Otherwise, nothing changes (I51).
@@ -161,11 +168,13 @@ def admit(
 
 
 def admit_record(queue: Queue, session: AnySession, cost: Cost) -> Rejection | None:
-    """Check and charge a request that stores a framework's result. Return its rejection, or None.
+    """Check a request to store a framework's result. Return None if accepted, or the error reply.
 
-    It is rejected if it is too big or its tube is full, but never for lack of memory or disk space,
-    because older results are evicted instead. The user's quota is always charged, but rejects the
-    request only if the user lacks the right to reserve jobs.
+    It is rejected if it is too big or its tube is full. After `Cost.store_as_record`, it is never
+    rejected for lack of memory or disk space: older results are evicted later instead.
+
+    An accepted result is charged to the user's quota, but not stored here. An exhausted quota
+    rejects it only if the user lacks the right to reserve jobs, so that workers lose no result.
     """
     if not queue.access.may_work(session.login, queue.now_ms):
         return admit(queue, find_payer(queue, session), cost, is_started=False)
@@ -176,9 +185,10 @@ def admit_record(queue: Queue, session: AnySession, cost: Cost) -> Rejection | N
 
 
 def charge_debt(queue: Queue, session: AnySession, size_bytes: int) -> None:
-    """Charge `size_bytes` of a result to the user's quota, even if the quota is used up.
+    """Charge `size_bytes` to the quota of the session's user, even if the quota is used up.
 
-    The result is never rejected. Instead, the user's next puts must wait longer for quota.
+    This is for results, which must not be rejected. The user's next puts are rejected instead,
+    until the quota has recovered. Nothing changes if the user has no quota.
     """
     if size_bytes and (payer := find_payer(queue, session)) is not None:
         quotas.charge(payer, 0, size_bytes, queue.now_ms)
@@ -189,13 +199,14 @@ def _check_space(
 ) -> Rejection | None:
     """Return an error reply if a request does not fit into memory or on disk, otherwise None.
 
-    A producer's request does not fit if it would exceed the memory limit, or needs a resource that
-    is already low. A request from a running task (`is_started`) may use extra room beyond the
-    limits, which grows with `depth`, the task's stage in its pipeline. A request that adds no bytes
-    always fits, and one that exceeds the whole memory limit is `JobTooBig`.
+    A producer's request is `OutOfMemory` if it would exceed the memory limit, or if it needs memory
+    or disk space while that resource is marked as low. A request from a running task (`is_started`)
+    is rejected only beyond some extra room above the limits, which grows with `depth`, the task's
+    stage in its pipeline. A request that adds no bytes always fits. One that alone exceeds the
+    memory limit is `JobTooBig`.
 
-    Unless `is_trial`, flags in the queue record that a producer lacked memory, or that a running
-    task lacked room.
+    Unless `is_trial`, a rejection sets a flag: `usage.has_rejected` if a producer lacked memory, or
+    `space.is_exhausted` if a running task lacked memory or disk space.
     """
     space, usage = queue.space, queue.usage
     memory_bytes = cost.total_memory_bytes

@@ -45,28 +45,31 @@ def share_of(limit_bytes: int, sixteenths: int) -> int:
 
 
 def is_near_limit(used_bytes: int, limit_bytes: int, was_low: bool) -> bool:
-    """Return whether memory is low: at the limit, or at 90% of it or more if it `was_low`.
+    """Return whether `used_bytes` has reached `limit_bytes`, or 90% of it if memory `was_low`.
 
-    A `limit_bytes` of 0 means no limit.
+    Memory thus becomes low at the limit, and stays low until its use falls below 90%. A
+    `limit_bytes` of 0 means no limit: return False.
     """
     return 0 < limit_bytes * (SUFFICIENT_PERCENT if was_low else 100) <= used_bytes * 100
 
 
 def fit_in_tubes(tubes: Mapping[str, Tube], growth: Mapping[str, tuple[int, int]]) -> bool:
-    """Return whether each tube can take its new jobs within its size limits plus its allowance.
+    """Return whether a running task may add `growth`, the new (jobs, bytes) by tube name.
 
-    The allowance is the extra room that running tasks have beyond those limits. `growth` has the
-    added (jobs, bytes) by tube name. A tube that is not in `tubes` has no limits.
+    Running tasks may exceed each tube's limits on jobs and bytes by a margin (`fits_allowance`).
+    Return True if every tube stays within that. A tube that is not in `tubes` has no limits.
     """
     return all(name not in tubes or fits_allowance(tubes[name], *growth[name]) for name in growth)
 
 
 def fits_allowance(tube: Tube, jobs: int, size_bytes: int) -> bool:
-    """Return whether new jobs fit into `tube` if it may exceed its size limits by an allowance.
+    """Return whether a running task may add `jobs` jobs of `size_bytes` in total to `tube`.
 
-    The allowance is for running tasks. It is a quarter of the limit, and at least
-    `MIN_TUBE_ALLOWANCE`. If the tube already exceeded the limit when its policy was set, the
-    allowance is added to that size instead. Lowering a limit thus stops producers, but not workers.
+    Running tasks may exceed the policy's `max_jobs` and `max_bytes` by an allowance: a quarter of
+    the limit, but at least 1,000 jobs or 16 MiB. Both limits must hold, and 0 means no limit.
+
+    If the tube already exceeded a limit when its policy was set, the allowance is added to its size
+    at that time instead. Lowering a limit thus stops producers, but not workers.
     """
     policy = tube.policy or NO_POLICY
     limits, sizes = (policy.max_jobs, policy.max_bytes), (tube.jobs + jobs, tube.bytes + size_bytes)
@@ -79,20 +82,21 @@ def fits_allowance(tube: Tube, jobs: int, size_bytes: int) -> bool:
 
 
 class Space(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The cluster's replicated limits on memory and disk space, and the state of their allowances.
+    """The cluster's replicated limits on memory and disk space, and the extra room beyond them.
 
     `limit_bytes` is the memory limit, or 0 for none. It comes from the node `limit_node`.
 
-    Running tasks can exceed a limit by an allowance, which is counted from `memory_base_bytes` or
-    `disk_base_bytes`. The first is the memory limit, or the size of the queue if that was larger
-    when the limit was set. The second is the size of the queue when disk space became low.
-    `is_exhausted` means that even a running task has been rejected, and over half of an allowance
-    is still in use.
+    When producers are rejected, running tasks can still put jobs into some extra room. In memory,
+    it begins at `memory_base_bytes`: the limit, or the size of the queue if that was larger when
+    the limit was set. On disk, it is `disk_allowance_bytes`, and begins at `disk_base_bytes`, the
+    size of the queue when disk space became low. `is_exhausted` is set when even a running task is
+    rejected, and cleared once at most half of the extra room is in use.
 
-    `disk_limit_bytes` is the disk space that kept data (results, errors and keys) shares with jobs,
+    `disk_limit_bytes` is the disk space that results, errors and idempotency keys share with jobs,
     and `disk_minimum_bytes` is guaranteed to each kind. Both are 0 until the leader sets them.
-    `set_base_bytes` is the size of all result sets when disk space became low. A result set counts
-    as idle if its newest result is older than `idle_before_ms` (`abandoned_sets.py`).
+    `set_base_bytes` is the size of the results that parent jobs and chords were collecting when
+    disk space became low. The results of a parent or chord count as abandoned if the newest is
+    older than the log time `idle_before_ms` (`abandoned_sets.py`).
 
     `swept_id` is the last job that the conversion after an upgrade has visited, or None if no
     conversion is running (`levels/upgrade_sweep.py`).
@@ -114,20 +118,21 @@ class Space(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
 
     @property
     def max_stored_bytes(self) -> int:
-        """The memory use up to which a task in the first stage of a pipeline can put jobs.
+        """The queue's memory use at which even the puts of running tasks are rejected.
 
         It is the memory limit, or the queue's size if that was larger when the limit was set, plus
-        3/16 of the limit. Tasks in later stages can exceed it (`depths.py`). It applies to
-        `Usage.stored_bytes`, the memory that requests have added.
+        3/16 of the limit. It is compared with `Usage.stored_bytes`, the memory that requests have
+        added. Tasks in later stages of a pipeline can exceed it slightly (`depths.py`).
         """
         return self.memory_base_bytes + share_of(self.limit_bytes, WORK_SHARE)
 
     @property
     def max_disk_bytes(self) -> int:
-        """The disk use up to which a task in the first stage of a pipeline can put jobs.
+        """The queue's disk use at which even the puts of running tasks are rejected.
 
         It applies only while disk space is low, and is the queue's size when that began, plus the
-        extra room for running tasks. Tasks in later stages can exceed it (`depths.py`).
+        extra room for running tasks. Tasks in later stages of a pipeline can exceed it slightly
+        (`depths.py`).
         """
         return self.disk_base_bytes + self.disk_allowance_bytes
 

@@ -44,9 +44,11 @@ class Excess(NamedTuple):
 
 
 def weigh(data: Pool | Holding | ResultSet, resource: Resource) -> int:
-    """Return the bytes that the results, errors or keys in `data` use in memory or on disk.
+    """Return the bytes of `resource` that the results, errors or idempotency keys in `data` use.
 
-    The size on disk is the size in memory, plus the large bodies, which are only on disk.
+    "memory" omits the large bodies, which are only on disk. It includes the fixed size of the tubes
+    that hold the data, unless `data` is a `ResultSet`. "disk" is the same number plus the large
+    bodies.
     """
     size_bytes = data.size_bytes + (0 if isinstance(data, ResultSet) else data.tube_bytes)
     return size_bytes if resource == "memory" else size_bytes + data.large_bytes
@@ -98,10 +100,14 @@ def _list_excesses(queue: Queue, resource: Resource) -> Iterator[Excess]:
 
 
 def _find_unused_memory(queue: Queue, pool: Pool) -> int:
-    """Return the total memory that the data in `pool` can occupy without displacing other data.
+    """Return the total bytes of memory that the data in `pool` may use by borrowing free memory.
 
-    Only idempotency keys, and results that no parent or chord needs, can borrow unused memory, up
-    to half of the limit. For other data, and at feature levels without borrowing, return 0.
+    The number includes what `pool` already uses. It is the memory limit minus jobs and all other
+    data, but at most half of the limit, and can be negative. Even in a full queue, keys and results
+    can share 2/16 of the limit, unless the results for parents and chords need that room.
+
+    Only idempotency keys, and results that no parent or chord needs, can borrow. For other data,
+    and below feature level 11, return 0.
     """
     kept, limit_bytes = queue.kept, queue.space.limit_bytes
     if not queue.rules.borrows_memory or pool is kept.result_sets or pool is kept.errors:
@@ -116,13 +122,15 @@ def _find_unused_memory(queue: Queue, pool: Pool) -> int:
 
 
 def _find_room_for_sets(queue: Queue, resource: Resource) -> int:
-    """Return the memory or disk space that all results for parents and chords may use together.
+    """Return the total bytes of `resource` that the results for all parents and chords may use.
 
-    In memory, this is the limit plus 5/16, minus the jobs and the idempotency keys. Sessions, and
-    the memory that jobs gain when they fail, are not subtracted.
+    In memory, this is 21/16 of the limit, minus the jobs and the idempotency keys. Sessions, and
+    the memory that jobs gain when they run or fail, are not subtracted. If the queue exceeded the
+    limit when that was set, the excess is added.
 
-    On disk, it is about the whole disk limit. While disk space is low, it is at most their size
-    when that began, plus a guaranteed minimum and the extra room that running tasks have not used.
+    On disk, it is about the whole disk limit, and jobs are not subtracted. While disk space is low,
+    it is at most the size of these results when that began, plus a guaranteed minimum, plus the
+    unused part of the extra room that running tasks have for their puts.
     """
     space, usage = queue.space, queue.usage
     if resource == "memory":

@@ -20,10 +20,11 @@ _SHARE_DIVISOR = 24
 
 
 def choose(cost: Cost, depth: int) -> int:
-    """Return the pipeline stage of the jobs that a running job at stage `depth` puts.
+    """Return the pipeline stage for the new jobs that a running job at stage `depth` puts.
 
-    It is `depth + 1`, up to `MAX_DEPTH`, if the request (`cost`) makes the queue larger in memory
-    or on disk, and otherwise `depth`. Later stages may exceed the space limits by more.
+    It is `depth + 1`, but at most `MAX_DEPTH`. If the request adds no net memory or disk space
+    (`cost`), as when it also deletes the running job, it stays `depth`. The higher a job's stage,
+    the further its own puts may exceed the queue's space limits.
     """
     memory_bytes = cost.memory_bytes + (cost.jobs * sizes.DEPTH if depth else 0)
     is_growth = memory_bytes > 0 or memory_bytes + cost.disk_bytes > 0
@@ -31,10 +32,10 @@ def choose(cost: Cost, depth: int) -> int:
 
 
 def find_extension_bytes(allowance_bytes: int, depth: int) -> int:
-    """Return the extra bytes for a job at stage `depth` of a pipeline.
+    """Return how many more bytes a running job at stage `depth` of a pipeline may put.
 
-    Each stage adds 1/24 of `allowance_bytes`, the room that all running tasks have beyond the
-    limit.
+    All running tasks may exceed the queue's limit by `allowance_bytes`. The result comes on top of
+    that, and is 1/24 of it for each stage, so 0 at stage 0.
     """
     return depth * (allowance_bytes // _SHARE_DIVISOR)
 

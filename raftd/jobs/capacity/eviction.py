@@ -37,8 +37,10 @@ _LARGE_SET_DIVISOR = 8
 def evict_in_steps(queue: Queue) -> Iterator[bool]:
     """Evict results, errors and idempotency keys until each kind fits the space that it may use.
 
-    This is a generator that works only while it is iterated. It yields True after each removal, so
-    that the caller can stop early.
+    This is a generator that works only while it is iterated. It yields True after each step, so
+    that the caller can stop early, and ends when everything fits. A step removes one item, or marks
+    all results of one parent or chord as evicted; the next steps then remove those. Jobs that wait
+    to run are never evicted here.
     """
     renewals = MAX_RENEWALS
     while True:
@@ -67,10 +69,10 @@ def evict_in_steps(queue: Queue) -> Iterator[bool]:
 
 
 def _choose_owners(excess: Excess) -> Iterator[str]:
-    """Repeatedly yield the user who holds the most of the data that exceeds its space budget.
+    """Yield the user who should lose an item next, until the data in `excess.pool` fits its budget.
 
-    `excess` names that kind of data and its budget. The caller evicts one item of the user each
-    time, and the iteration ends when the data fits.
+    That is the user who currently holds the most bytes of it, so the same user can recur. This
+    evicts nothing: the caller must evict from each yielded user, or the iteration never ends.
     """
     pool, resource, budget_bytes = excess
     owners = [(-weigh(holding, resource), owner) for owner, holding in pool.holdings.items()]
@@ -85,11 +87,13 @@ def _choose_owners(excess: Excess) -> Iterator[str]:
 
 
 def evict_oldest(queue: Queue, items: Mapping[str, SortedPages[Any]], can_renew: bool) -> bool:
-    """Evict the oldest idempotency key, job result or framework result among `items`.
+    """Evict the single oldest item in `items`, and return True. Return False if it was spared.
 
-    `items` has a list for each of these kinds, oldest first. Normally return True. With
-    `can_renew`, if the oldest is a key that a running chord still needs, reset its age instead,
-    evict nothing, and return False.
+    `items` has up to three lists, oldest first: idempotency keys ("key"), results of jobs
+    ("result") and results of frameworks ("value"). At least one must have an item.
+
+    An item is spared only if `can_renew` and it is a key that a running Celery chord still needs.
+    Its age is then reset to 0, and nothing is evicted.
     """
     key, result, id = (
         items[kind].min() if kind in items else None for kind in ("key", "result", "value")
@@ -114,7 +118,8 @@ def evict_oldest(queue: Queue, items: Mapping[str, SortedPages[Any]], can_renew:
 def _renew(queue: Queue, key: str) -> bool:
     """Reset the age of an idempotency key that is still needed. Return whether it was reset.
 
-    A key is still needed if it names a result tube that exists, as that of a Celery chord does. If
+    It then counts as the newest key, both for eviction and for its expiry. A key is still needed if
+    it has the form `TUBE/…`, and that result tube exists, as it does while a Celery chord runs. If
     a worker dies while it sends the chord's callback, only this key prevents a second callback. A
     key that has expired, or whose age is already 0, is not reset.
     """
@@ -127,10 +132,11 @@ def _renew(queue: Queue, key: str) -> bool:
 
 
 def _evict_error(queue: Queue, holding: Holding) -> None:
-    """Evict the failure details of one job from `holding`, the stored errors of one user.
+    """Delete some failure details of one job in `holding`, the stored errors of one user.
 
-    The oldest job that has a traceback or a list of failed attempts loses both. If there is no such
-    job, the oldest job loses its error message.
+    The oldest job that has a traceback or a list of failed attempts loses both, but keeps its error
+    message. If there is no such job, the oldest job loses its error message. The job itself stays
+    in the queue.
     """
     details = queue.tracking.details
     if (id := holding.items["traceback"].min()) is not None:
@@ -149,11 +155,15 @@ def _evict_error(queue: Queue, holding: Holding) -> None:
 def _choose_set(queue: Queue, holding: Holding, resource: Resource) -> ResultSet:
     """Return which of a user's result sets (the results for one parent or chord) to evict.
 
-    `holding` has that user's result sets, which are measured in `resource`. Choose the largest if
-    it takes more than 1/8 of their total. Otherwise, choose an abandoned one (its parent is dead or
-    buried, or it has had no result for an hour), or the largest if there is none. If the largest
-    were always chosen, many small abandoned ones would make each new chord or parent fail until
-    they expire.
+    `holding` has that user's result sets, which are measured in `resource`. Choose:
+
+    1. the largest, if it takes more than 1/8 of their total;
+    2. otherwise, an abandoned one: its parent is dead or buried, or it has had no result for an
+       hour (below feature level 11, only the latter counts);
+    3. otherwise, the largest.
+
+    If the largest were always chosen, many small abandoned ones would make each new chord or parent
+    fail until they expire.
     """
     _, key = cast(tuple[int, ResultSetKey], holding.items[resource].max())
     largest = queue.result_sets.by_key[key]

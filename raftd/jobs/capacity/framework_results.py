@@ -62,14 +62,14 @@ def store(
 ) -> int:
     """Store a framework's result under `key` in the tube `name`, and return its id.
 
-    It replaces any record with that key. `new` has the body. `keeping` has the owner, and names the
-    chord that needs the result, if any. Watchers are notified of a put or replacement by `session`.
-    The record expires after `ttl_ms` or the tube's time to live, whichever is shorter; 0 means no
-    limit. No size limit is checked here.
+    It replaces any record with that key, and no size limit is checked. `new` has the body.
+    `keeping` has the owner, and names the chord that needs the result, if any. A job event (put or
+    replaced) is emitted in the name of `session`. The record expires after `ttl_ms` or the tube's
+    time to live, whichever is shorter. A value of 0 is ignored; if both are 0, it lasts 50 years.
 
-    A replacement normally takes a new id, because eviction uses ids as ages. If the record cannot
-    be evicted individually, as in a chord, it keeps the old id, so that a scan by id finds it only
-    once.
+    A replacement normally takes a new id, because eviction uses ids as ages. If `keeping` names a
+    chord or has no owner, the record cannot be evicted individually. It then keeps the old id, so
+    that a scan by id finds it only once.
     """
     tube, old = queue.tube(name), queue.result_records.find(name, key)
     is_pinned = keeping.owner is None or keeping.set_name != ""
@@ -152,10 +152,11 @@ def expire_next(queue: Queue) -> bool:
 
 
 def evict(queue: Queue, record: ResultRecord) -> None:
-    """Remove a framework's stored result before it expires.
+    """Remove a framework's stored result to free space.
 
-    If it is final, and not an intermediate state that a later record replaces, remember the
-    eviction, so that its readers learn that it is gone instead of waiting for it.
+    If it is a final result, remember the eviction (`was_evicted`), so that its readers learn that
+    it is gone instead of waiting for it. The eviction of an intermediate state, which a later
+    record would replace, is not remembered.
     """
     name = record.tube.name
     if record.keeping.is_final:
@@ -169,20 +170,21 @@ def was_evicted(queue: Queue, tube: str, key: str) -> bool:
 
 
 def _to_ending_id(tube: str, key: bytes) -> int:
-    """Return the id under which the eviction of a result record is remembered.
+    """Return the id under which the table of ended jobs remembers the eviction of a stored result.
 
-    It is a hash of the tube and the key. It is negative, because the same table also has job ids.
+    It is a hash of the result's tube and key. It is negative, so that it cannot equal a job's id.
     """
     digest = blake2b(b"%s %s" % (tube.encode(), key), digest_size=8).digest()
     return ~(int.from_bytes(digest) >> 1)
 
 
 def store_result_links(queue: Queue) -> None:
-    """Store links from result keys to the jobs that ended without a result in this log entry.
+    """Store a record with the id of each job that has stopped without success in this log entry.
 
-    A put can name keys in a result tube (`Put.link_keys`). The job's id is stored under each of
-    them for up to a day, so that a client that waits for the result can find out what happened. A
-    key is skipped if its tube is full. This empties the list of such jobs.
+    This applies to jobs that have died, or were buried or removed, and whose put named keys in a
+    result tube (`Put.link_keys`). A record with the job's id is stored under each of these keys for
+    up to a day. A client that waits for the result can then look up what happened to the job. A key
+    is skipped if its tube is full. Afterwards, the list of such jobs is empty.
     """
     due = queue.tracking.link_keys.due
     for id, link_keys in sorted(due.items()):
@@ -211,10 +213,11 @@ def store_tombstone(queue: Queue, dropped: ResultSet, resource: str) -> None:
 
 
 def is_dropped(queue: Queue, key: ResultSetKey) -> bool:
-    """Return whether a chord's results have been evicted, so that further ones are discarded.
+    """Return whether a Celery chord's results have been evicted, so that new ones are discarded.
 
-    `key` is the chord's result tube and name. The answer is True while the evicted results are
-    being removed, or the record of their eviction (the tombstone) exists.
+    `key` is the chord's result tube and name. Return True while the evicted results are still being
+    removed, or the record of their eviction (the tombstone) exists. Once that has expired or been
+    evicted too, return False again.
     """
     tombstone = find(queue, key[0], to_tombstone_key(key[1]), queue.now_ms)
     return tombstone is not None or key in queue.result_sets.dropped

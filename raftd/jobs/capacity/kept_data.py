@@ -24,10 +24,11 @@ KINDS: tuple[Kind, ...] = ("key", "result", "value", "set", "traceback", "error"
 
 
 def count_in_tube(counts: dict[_Tube, int], tube: _Tube, change: int) -> int:
-    """Add `change` (1 or -1) to `counts[tube]`, and return the resulting change in memory.
+    """Add `change` (1 or -1) to the item count `counts[tube]`. Return the change in memory use.
 
-    That is the fixed size of a tube for its first item, minus that size for its last, and otherwise
-    0. A count of 0 is removed from `counts`.
+    A tube costs a fixed amount of memory while it has items. Return that amount when the count
+    rises from 0, its negative when the count falls to 0, and otherwise 0. A count of 0 is removed
+    from `counts`.
     """
     before = counts.pop(tube, 0)
     if after := before + change:
@@ -36,7 +37,11 @@ def count_in_tube(counts: dict[_Tube, int], tube: _Tube, change: int) -> int:
 
 
 class Holding:
-    """One user's evictable data of one kind, such as results: its size, and its items by age."""
+    """One user's evictable data of one kind: idempotency keys, errors, results or result sets.
+
+    It has their total size, and sorted lists of their ids or keys, from which eviction chooses. The
+    data itself is stored elsewhere.
+    """
 
     __slots__ = ("items", "large_bytes", "size_bytes", "tube_bytes", "tubes")
 
@@ -50,7 +55,7 @@ class Holding:
 
 
 class Pool:
-    """All evictable data of one kind, such as results: its total size, and each user's part."""
+    """The total size of one kind of evictable data, such as results, and each user's part of it."""
 
     __slots__ = ("holdings", "large_bytes", "size_bytes", "tube_bytes")
 
@@ -114,10 +119,11 @@ class Kept:
             del pool.holdings[owner]
 
     def count_tube(self, pool: Pool, owner: str, tube: str, change: int) -> None:
-        """Count an item of the user `owner` in `tube`, to charge them for the tube's memory.
+        """Add `change` to the number of items that the user `owner` has in `tube`.
 
-        The fixed size of a tube counts toward their data in `pool` while they have any item in it.
-        Call this with `change=1` after adding the item, or with -1 before removing it.
+        While that number is above 0, the fixed memory of one tube is added to the size of the
+        user's evictable data in `pool`, and to the totals. Call this with `change=1` after adding
+        an item, or with -1 before removing it.
         """
         holding = pool.holdings[owner]
         size_bytes = count_in_tube(holding.tubes, tube, change)

@@ -20,9 +20,11 @@ _COUNT = 3
 
 
 def is_space_tight(queue: Queue) -> bool:
-    """Return whether the queue uses at least 80% of its memory or disk limit.
+    """Return whether the queue uses 80% or more of a space limit, or has ever evicted data.
 
-    Also return True if the cluster has ever evicted a result, an error or an idempotency key.
+    The limits are those on memory and disk space. Only jobs, and the results that parents and
+    chords need, count toward them. Evicted data means a result, an error or an idempotency key:
+    after one such eviction, the answer stays True.
     """
     space, usage = queue.space, queue.usage
     disk_bytes = usage.disk_bytes + weigh(queue.kept.result_sets, "disk")
@@ -44,10 +46,10 @@ def find_tubes(queue: Queue) -> list[Tube]:
 
 
 def find_sets(queue: Queue) -> list[ResultSet]:
-    """Return the three largest result sets in memory and the three largest on disk.
+    """Return the three result sets that use the most memory, and the three that use the most disk.
 
-    A result set is the results for one parent or chord. The list has no duplicates, and starts with
-    the largest.
+    A result set is the results for one parent job or chord. The list has no duplicates, so it has
+    at most six items. It is sorted by disk use, largest first.
     """
     found: list[ResultSet] = []
     for index in (BY_MEMORY, BY_DISK):

@@ -48,8 +48,9 @@ def _restart_disk_allowance(queue: Queue, allowance_bytes: int) -> None:
 def restart_allowances(queue: Queue) -> None:
     """Give running tasks their full extra room beyond the limits again, as if none of it were used.
 
-    The room now starts at the queue's current size, or at the memory limit if that is larger. This
-    also clears the flags that memory is low and that running tasks lack room. Call it after an
+    In memory, the room now begins at the queue's current size or at the limit, whichever is larger.
+    On disk, if there is such room, it begins at the current size. This clears the flag that running
+    tasks lack room and, if there is a memory limit, the flag that memory is low. Call it after an
     upgrade has changed how the queue's size is computed.
     """
     space = queue.space
@@ -86,10 +87,11 @@ def set_disk_space(queue: Queue, disk: DiskSpace) -> None:
 
 
 def restrict_growth(queue: Queue, limit_bytes: int) -> LowMemory:
-    """Return the state of low memory for a queue that has reached its limit. Do not set it.
+    """Return the `LowMemory` value for a queue that has just reached its limit. Change nothing.
 
-    The state caps the number of tubes and the bytes of stored errors: each can grow by another 1/16
-    of `limit_bytes`. Only older feature levels enforce the cap on errors.
+    The value has `is_low` set, and two caps: the current number of tubes plus as many as fit into
+    1/16 of `limit_bytes`, and the current bytes of stored errors plus 1/16 of `limit_bytes`. The
+    cap on errors is enforced only below feature level 10.
     """
     allowance_bytes = share_of(limit_bytes, MIN_SHARE)
     max_tubes = len(queue.tubes) + allowance_bytes // (sizes.TUBE + sizes.POLICY)
@@ -97,14 +99,14 @@ def restrict_growth(queue: Queue, limit_bytes: int) -> LowMemory:
 
 
 def update(queue: Queue, work_share: int) -> None:
-    """Update two flags after a log entry: that memory is low, and that running tasks lack room.
+    """Update `queue.low_memory` and `space.is_exhausted` at the end of a log entry.
 
     Memory becomes low at the limit, or from 90% of it if a producer's put was just rejected for
-    lack of memory. It stops being low below 90%.
+    lack of memory. It stops being low below 90%. While it is low, producers are rejected.
 
-    Running tasks have extra room beyond the limits: for memory, `work_share` sixteenths of the
-    limit. The second flag was set when the put of a running task was rejected. It is cleared here
-    once at most half of that room is in use, in memory and on disk.
+    `is_exhausted` means that even the put of a running task was rejected, although such tasks have
+    extra room beyond the limits. This never sets the flag, but clears it once at most half of that
+    room is in use, both in memory and on disk. In memory, the room is `work_share`/16 of the limit.
     """
     space, usage = queue.space, queue.usage
     if usage.has_rejected or queue.low_memory.is_low or 0 < space.limit_bytes <= usage.queue_bytes:
@@ -114,14 +116,15 @@ def update(queue: Queue, work_share: int) -> None:
 
 
 def _update_memory(queue: Queue) -> None:
-    """Mark memory as low if the queue uses at least 90% of the limit, and otherwise clear that.
+    """Mark memory as low if the queue uses at least 90% of the limit, and otherwise as sufficient.
 
     Call this only if memory is already low, the queue has reached the limit, or a producer's put
-    was just rejected for lack of memory. Such a rejection thus starts the low state from 90% on.
-    Its flag is cleared here, and without a limit nothing else changes.
+    was just rejected for lack of memory (`usage.has_rejected`). This always clears `has_rejected`.
+    Without a memory limit, it does nothing else.
 
-    Entering the state caps the number of new tubes. Leaving it makes the extra room for running
-    tasks start at the limit again.
+    When memory becomes low, the number of new tubes is capped. When it becomes sufficient, that cap
+    ends, and the extra room that running tasks have is measured from the limit again, even if it
+    was measured from a larger size of the queue before.
     """
     space, usage = queue.space, queue.usage
     usage.has_rejected = False
@@ -136,10 +139,11 @@ def _update_memory(queue: Queue) -> None:
 
 
 def _is_allowance_half_used(queue: Queue, memory_bytes: int) -> bool:
-    """Return whether running tasks use over half of their extra room beyond a limit.
+    """Return whether over half of the extra room for running tasks is used, in memory or on disk.
 
-    In memory, the room is `memory_bytes`, and begins at `memory_base_bytes`, which can exceed the
-    limit. On disk, it begins at `disk_base_bytes`, and is checked only while space is low.
+    `memory_bytes` is the size of that room in memory. Its use is the size of the stored jobs above
+    `space.memory_base_bytes`, which is normally the memory limit. On disk, its use is the queue's
+    growth since disk space became low, and it is checked only while space is low.
     """
     space, usage = queue.space, queue.usage
     return (

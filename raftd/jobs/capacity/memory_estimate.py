@@ -15,11 +15,12 @@ from raftd.jobs.state import Queue
 
 
 def measure(queue: Queue, usage: Usage | None = None) -> Usage:
-    """Estimate the queue's memory and disk use, store the numbers in `usage`, and return it.
+    """Estimate the queue's memory and disk use, overwrite the sizes in `usage`, and return it.
 
     `usage` defaults to `queue.usage`, against which puts are checked. All nodes compute the same
-    numbers. Evictable data (results, errors and idempotency keys) is left out, except that the
-    results that parents and chords still need count toward the memory limit, for up to 12/16 of it.
+    numbers. Evictable data (results, errors and idempotency keys) is left out, with one exception:
+    `usage.queue_bytes` includes the results that parent jobs and chords are collecting, unless they
+    are abandoned, for up to 12/16 of the memory limit.
     """
     bodies, policies, clients, counts = queue.bodies, queue.policies, queue.clients, queue.counts
     kept, large_bytes = queue.kept, bodies.stored_bytes + bodies.resident_bytes
@@ -100,10 +101,10 @@ def estimate_shared_bytes(queue: Queue) -> int:
 
 
 def estimate_uncounted_bytes(queue: Queue) -> int:
-    """Return how much of the memory of results, errors and idempotency keys is outside the limit.
+    """Return the bytes of evictable data in memory that do not count toward the memory limit.
 
-    That is all of it, minus the only part that counts toward the memory limit: the results that
-    parent jobs and chords still need, for up to 12/16 of the limit.
+    That is all results, errors and idempotency keys, minus the part that does count: the results
+    that parent jobs and chords are collecting, unless abandoned, for up to 12/16 of the limit.
     """
     usage = queue.usage
     return _estimate_kept_bytes(queue) - (usage.queue_bytes - usage.job_bytes)

@@ -40,9 +40,9 @@ def is_cleared_routinely(tube: str) -> bool:
 def is_needed_by_chord(tube: str, key: str, body_bytes: int) -> bool:
     """Return whether the tube or key of a stored result shows that a running Celery chord needs it.
 
-    This is for older clients, which cannot mark a result as needed. It is True in a chord's own
-    tubes. Elsewhere, the key must name a chord and the body must not be empty, because an empty
-    record only says that the chord has ended.
+    This is for older clients, which cannot mark a result as needed. Return True if `tube` contains
+    "chord-unlock-", or if `key` does and the body is not empty. An empty record under such a key
+    only means that the chord has ended.
     """
     return _CHORD in tube or (_CHORD in key and body_bytes > 0)
 
@@ -50,8 +50,8 @@ def is_needed_by_chord(tube: str, key: str, body_bytes: int) -> bool:
 def is_pinned(put: Put, key: str) -> bool:
     """Return whether the framework's result that `put` stores must not be evicted individually.
 
-    If the client does not say, assume so if the tube or `key`, the put's unique key, shows that a
-    running Celery chord needs the result.
+    Return `put.is_pinned` if the client has set it. Otherwise, return whether the tube or `key`,
+    the put's unique key, shows that a running Celery chord needs the result.
     """
     if put.is_pinned is not None:
         return put.is_pinned
@@ -70,9 +70,10 @@ def find_set_name(tube: str, key: str) -> str:
 def to_store_operation(put: Put, unique: Unique) -> StoreResultRecord:
     """Convert the put with which an older client stores a result to a `StoreResultRecord`.
 
-    `unique` is the put's unique key, which becomes the key of the result. If the put is protected
-    from eviction, the result is not final, and belongs to the chord that its tube or key names, if
-    any.
+    `unique` is the put's unique key. It becomes the key of the result, which overwrites an existing
+    one only if `unique.replaces`. The result is marked as final, unless the client has pinned the
+    put or a running Celery chord needs it (`is_pinned`). In that case, it belongs to the chord that
+    its tube or key names, if any, and is evicted only with that chord's other results.
     """
     tube, key, is_final = put.tube, unique.key, not is_pinned(put, unique.key)
     set_name = "" if is_final else find_set_name(tube, key)
@@ -93,9 +94,10 @@ def to_put(record: StoreResultRecord) -> Put:
 def find_outdated_keys(record: StoreResultRecord) -> list[str]:
     """Return the keys of the helper records to delete when a task's result `record` is stored.
 
-    Deleting the `signal` record wakes older clients that wait for the result. If the result is
-    final, the `link` record, which has the id of the task's job, is obsolete too. The list is empty
-    if `record` is not a task's result.
+    Older clients keep two such records for a task. The key of the `signal` record is always
+    returned: its deletion wakes the clients that wait for the result. The key of the `link` record,
+    which has the id of the task's job, is returned only if the result is final. The records need
+    not exist. The list is empty unless the key of `record` starts with "value " or "value#".
     """
     kinds = ("signal", "link") if record.is_final else ("signal",)
     prefix, name = record.key[: len("value ")], record.key[len("value ") :]

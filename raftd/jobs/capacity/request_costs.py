@@ -21,13 +21,16 @@ _BODY = attrgetter("body")
 
 
 class Cost(Struct, gc=False):
-    """The jobs and bytes that a request would add to the queue.
+    """The jobs and bytes that a request would add to the queue, for the checks of all limits.
 
     A user's quota counts `jobs`, their `body_bytes`, and the `other_bytes` of headers, names and
-    keys. `memory_bytes` is the added memory, without evictable data such as results. `disk_bytes`
-    is the size of the large bodies, which are kept only on disk. `growth` has the (jobs, bytes)
-    that each tube gains, and `may_overfill` lets a running task exceed a tube's size limits. At a
-    limit, `admit` sets `depth`, the stage of the new jobs in their pipeline (`depths.py`).
+    keys. `largest_bytes` is the size of the largest body. `memory_bytes` is the added memory,
+    without evictable data such as results. `disk_bytes` is the size of the large bodies, which are
+    kept only on disk. Both can be negative if the request also removes a job.
+
+    `growth` has the (jobs, bytes) that each tube gains, and `may_overfill` lets a running task
+    exceed a tube's size limits by a margin. If space is short, `admit` sets `depth`, the stage of
+    the new jobs in their pipeline (`depths.py`).
     """
 
     jobs: int = 0
@@ -78,7 +81,11 @@ class Cost(Struct, gc=False):
             self.memory_bytes += sizes.TUBE
 
     def add_put(self, queue: Queue, put: Put, tubes: Sequence[str]) -> None:
-        """Add the cost of the jobs of `put`, with options such as headers, for each of `tubes`."""
+        """Add the cost of putting a copy of each job of `put` into each of `tubes`.
+
+        This includes options such as headers and groups, and tubes that do not exist yet. All jobs
+        are assumed to have the delay of the first. The queue does not change.
+        """
         jobs = put.jobs
         lengths = [len(jobs[0].body)] if len(jobs) == 1 else list(map(len, map(_BODY, jobs)))
         for tube in tubes:
@@ -122,9 +129,9 @@ class Cost(Struct, gc=False):
     def store_as_record(self, tube: str, old: ResultRecord | None) -> None:
         """Adjust the cost of a put that stores a framework's result in `tube` instead of a job.
 
-        Results can be evicted, so they cost no memory or disk space here, but still count toward
-        the user's quota. If the result replaces `old`, the tube gains no job, and only the bytes by
-        which the body grows.
+        This stores nothing. It sets the memory and disk cost to 0, because results can be evicted,
+        and keeps the amounts for the user's quota. If the result replaces `old`, the tube's size
+        limits count no new job, and only the bytes by which the body grows.
         """
         self.memory_bytes = self.disk_bytes = 0
         if old is not None:
@@ -132,9 +139,10 @@ class Cost(Struct, gc=False):
             self.growth = {tube: (0, growth_bytes)} if growth_bytes > 0 else {}
 
     def remove_job(self, queue: Queue, job: Job) -> None:
-        """Subtract the space that the request is certain to free by removing `job`.
+        """Subtract the space that the request is certain to free by also removing `job`.
 
-        The amounts that are charged to the user's quota do not change.
+        This does not remove the job. It lowers the cost in memory and on disk, possibly below 0,
+        and the growth of the job's tube. The amounts for the user's quota do not change.
         """
         size_bytes, workflows = len(job.body), queue.workflows
         self.memory_bytes -= sizes.JOB + sizes.of_body(size_bytes)

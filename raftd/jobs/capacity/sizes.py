@@ -71,9 +71,10 @@ DEPTH = 80
 
 
 def of_body(size_bytes: int) -> int:
-    """Return the memory for a job body of `size_bytes`.
+    """Return the bytes of memory for a job body of `size_bytes`.
 
-    A large body is kept on disk, so only the fixed size of its location counts.
+    That is `size_bytes` itself, unless the body has at least `MIN_STORED_BODY_BYTES`. Such a body
+    is kept on disk, so only the fixed size of its location counts.
     """
     return size_bytes if size_bytes < MIN_STORED_BODY_BYTES else LARGE_BODY
 

@@ -29,12 +29,14 @@ _EXPIRY_STEP_MS = 1_000
 def end_entry(queue: Queue, size_before_bytes: int, large_before_bytes: int) -> None:
     """Finish a log entry: remove expired data, evict, and update the queue's size and space flags.
 
-    Results, errors and idempotency keys are evicted if they use more space than they may. The
-    arguments are their memory and their disk-only bytes before the entry. After `MAX_REMOVALS`
-    items, eviction continues only while that data is larger than before.
+    Results, errors and idempotency keys are removed if they have expired, and then evicted while
+    they use more space than they may. Both stop after `MAX_REMOVALS` items in total, and later
+    entries do the rest. However, eviction continues while that data is also larger than before this
+    entry, when it had `size_before_bytes` in memory and `large_before_bytes` of bodies that are
+    only on disk.
 
-    This also continues any conversion of data after an upgrade, and records when the next cleanup
-    is due.
+    This also continues any conversion of data after an upgrade, and sets `queue.upkeep_due_ms` to
+    the time of the next cleanup.
     """
     kept, removals = queue.kept, MAX_REMOVALS
     if (swept_id := queue.space.swept_id) is not None:
@@ -65,10 +67,12 @@ def end_entry(queue: Queue, size_before_bytes: int, large_before_bytes: int) -> 
 
 
 def find_next_due_ms(queue: Queue) -> int | None:
-    """Return the log time at which a log entry is next needed for cleanup, or None.
+    """Return the log time at which a log entry is next needed for cleanup, or None if never.
 
-    That is now if evictions, or conversions of stored data, remain. Otherwise, it is when the next
-    idempotency key or result expires, or a parent or chord has had no new result for an hour.
+    That is now if work remains: evictions, conversions after an upgrade, or making the results for
+    a removed parent job evictable. Otherwise, it is the earliest time at which an idempotency key
+    or a result expires, or a parent or chord will have had no new result for an hour. The expiry of
+    keys and job results is rounded up to a whole second.
     """
     finished = queue.policies.finished
     if (
@@ -87,11 +91,13 @@ def find_next_due_ms(queue: Queue) -> int | None:
 
 
 def remove_next_outdated(queue: Queue, until_ms: int) -> bool:
-    """Do one piece of pending cleanup. Return whether there was any.
+    """Do the first of these cleanup tasks that is pending, for one item. Return whether any was.
 
-    In order of preference: remove an expired framework result, convert one from an older format,
-    make a result for a removed parent job evictable, or remove an idempotency key or job result
-    that has expired by the log time `until_ms`.
+    1. Remove a framework's result that has expired by now.
+    2. Convert a framework's result from an older format.
+    3. Turn a result that was kept for a parent job, now removed, into an ordinary result.
+    4. Remove an idempotency key, or else a job's result, that has expired by the log time
+       `until_ms`.
     """
     if framework_results.expire_next(queue):
         return True

@@ -45,11 +45,12 @@ def _groups(tube: Tube) -> TubeGroups:
 
 
 def _refresh(queue: Queue, tube: Tube, group: Group) -> None:
-    """Recompute which jobs of a group can be reserved next, and how many must wait.
+    """Recompute which job of a group can be reserved next, and how many ready jobs must wait.
 
-    This applies the group's ordering or concurrency limit, and updates the tube's indexes and
-    counts. If the group has a new job to offer, the tube is marked for dispatch at the end of the
-    log entry.
+    This applies the group's ordering or concurrency limit, and updates the tube's index of next
+    jobs and the counts of ready and blocked jobs. No job changes its state. If the group offers a
+    different job than before, the tube is marked, so that waiting workers are served at the end of
+    the log entry.
     """
     rules, ready = group.rules, group.ready.count
     head: Head | None = None
@@ -95,7 +96,10 @@ def _refresh(queue: Queue, tube: Tube, group: Group) -> None:
 
 
 def is_blocked(queue: Queue, job: Job) -> bool:
-    """Return whether `job` is ready, but must wait for another job of its group."""
+    """Return whether `job` is ready, but its group's ordering or concurrency limit withholds it.
+
+    Return False for a job that is not ready or has no group.
+    """
     member = queue.workflows.members.get(job.id)
     if member is None or job.state is not _READY:
         return False
@@ -112,9 +116,10 @@ def is_blocked(queue: Queue, job: Job) -> bool:
 
 
 def add_groups(tube: Tube, turn: int) -> TubeGroups:
-    """Create and return the empty table of job groups for a tube that has none yet.
+    """Create an empty table of job groups, set it as `tube.groups`, and return it.
 
-    Groups are served in rotation, lowest turn first. `turn` is that of the jobs without a group.
+    Groups are served in rotation, lowest turn number first. The tube's jobs without a group count
+    as one more group, and `turn` is their turn number.
     """
     tube.groups = TubeGroups(GroupRules.from_policy(tube.policy), turn)
     return tube.groups
@@ -199,9 +204,11 @@ def _release_hold(queue: Queue, job: Job, member: Member) -> None:
 
 
 def join(queue: Queue, job: Job, name: str) -> None:
-    """Add a job to the group `name` before it is queued, unless it is already a member.
+    """Make `job` a member of the group `name` in its tube, and create the group if necessary.
 
-    A job is already a member if it has inherited the place of a job that it replaces.
+    Call this before the job is queued: it receives its position in the group only when it becomes
+    ready. Nothing changes if the job already has a group, as when it has inherited the place of a
+    job that it replaces.
     """
     if job.id not in queue.workflows.members:
         queue.workflows.members[job.id] = Member(_enter_group(queue, job.tube, name))
@@ -223,12 +230,15 @@ def rejoin(queue: Queue, job: Job, name: str) -> None:
 def keep_place(queue: Queue, job: Job, name: str, is_ready: bool) -> Iterator[None]:
     """Pass the place of `job` in the group `name` to the job that replaces it under the same id.
 
-    The caller has dequeued `job`, and removes it inside the `with` block. The group keeps its turn
-    among the tube's groups, so that frequent replacements do not starve it. If the replacement
-    `is_ready`, it also inherits the position within the group, or the right to return to the front
-    that a dead job has. Otherwise, it loses both, and a group that `job` was blocking continues.
+    Dequeue `job` first, remove it inside the `with` block, and add the new job afterwards. The
+    group survives the removal and keeps its turn among the tube's groups, so that frequent
+    replacements do not starve it.
 
-    Nothing is passed on if `job` is not in the group `name`, or at older feature levels.
+    `is_ready` is whether the new job will be ready at once. If so, it inherits the position of
+    `job` in the group, or, if `job` is dead or buried and blocks the group, goes to the front. If
+    not, it inherits only the membership, and a group that `job` was blocking continues.
+
+    This does nothing if `job` is not in the group `name`, or below feature level 10.
     """
     member = queue.workflows.members.get(job.id)
     if member is None or member.group.name != name or not queue.rules.replacements_keep_place:
@@ -294,11 +304,14 @@ def remove_ready(queue: Queue, job: Job) -> None:
 
 
 def job_reserved(queue: Queue, job: Job) -> None:
-    """Count a reservation in the job's group, and let the tube's other groups go next.
+    """Count `job` as running in its group, and move that group to the back of the tube's rotation.
 
-    The jobs without a group take turns like one more group. A job that is ordered as a retry moves
-    only the group's retries back, and not its other jobs. Call this before the job is dequeued,
-    because dequeuing a ready job recomputes the group's next job.
+    The jobs without a group take turns like one more group. Retries (jobs that were postponed, or
+    left unfinished at least twice) have a turn of their own: if `job` is a retry, only that turn
+    moves, and the group's other jobs keep theirs.
+
+    Call this before the job is dequeued, because dequeuing a ready job recomputes the group's next
+    job.
     """
     member = queue.workflows.members.get(job.id)
     if job.is_retry:
@@ -323,9 +336,10 @@ def reservation_ended(queue: Queue, job: Job) -> None:
 
 
 def job_put_buried(queue: Queue, job: Job) -> None:
-    """Give a job that is put in the buried state a position in its group, before it is buried.
+    """Add a job that is created in the buried state to the back of its group, if it has a group.
 
-    If it is first in the group, it can then block the later jobs like any other buried job.
+    Call this just before burying it. If no other job is ahead of it, burying it can then block the
+    group, as with any other job. Burying removes it from the order again.
     """
     member = queue.workflows.members.get(job.id)
     if member is not None:
@@ -335,9 +349,10 @@ def job_put_buried(queue: Queue, job: Job) -> None:
 def job_stopped(queue: Queue, job: Job) -> None:
     """Remove a job that dies or is buried from the order of its group. It remains a member.
 
-    If it was first and the policy has `holds_on_dead`, it blocks the rest of the group until it
-    returns or is removed. It does not if the group is already blocked in this way, or the job
-    already blocks a group.
+    If it was first in that order and the policy has `holds_on_dead`, it now blocks the group: if
+    the group is ordered, none of its other jobs runs until it returns or is removed. This is
+    skipped if another dead or buried job already blocks the group, or this job already blocks its
+    group in another tube.
     """
     member = queue.workflows.members.get(job.id)
     if member is None:
@@ -350,10 +365,11 @@ def job_stopped(queue: Queue, job: Job) -> None:
 
 
 def move(queue: Queue, job: Job, target: Tube) -> None:
-    """Move a dequeued job to the group with the same name in the tube `target`, if it has a group.
+    """Transfer a dequeued job's membership to the group of the same name in the tube `target`.
 
-    The job loses its position. The new group is created if necessary, and the old one is removed if
-    it is empty and no dead job blocks it. Call this before changing `job.tube`.
+    This does not move the job itself: call it before changing `job.tube`. The job loses its
+    position. The new group is created if necessary, and the old one is removed if it is empty and
+    no dead job blocks it. Nothing changes if the job has no group.
     """
     member = queue.workflows.members.get(job.id)
     if member is not None:
@@ -362,9 +378,11 @@ def move(queue: Queue, job: Job, target: Tube) -> None:
 
 
 def job_replayed(queue: Queue, job: Job) -> None:
-    """Unblock the group that a dead job was blocking, if it was requeued in another tube.
+    """Unblock the group that a dead job was blocking, if it is revived in a different tube.
 
-    If the job has returned to the tube of that group, nothing changes here.
+    Call this after the job has moved. If it has returned to the tube of the blocked group, nothing
+    changes here: `add_ready` puts it at the front, and unblocks the group. Below feature level 11,
+    this does nothing.
     """
     member = queue.workflows.members.get(job.id)
     if queue.rules.holds_after_kicks and member and member.holds not in ("", job.tube.name):
@@ -423,8 +441,9 @@ def update_next_group(queue: Queue, tube: Tube) -> None:
 def set_timer(queue: Queue, tube: Tube, due_ms: int | None) -> None:
     """Set the timer that applies a changed policy to the tube's next group. None cancels it.
 
-    The tube delivers no job while the timer is set, so replacing or cancelling a timer also marks
-    the tube for dispatch at the end of the log entry.
+    `due_ms` is a log time. The tube delivers no job while the timer is set. If a timer was set
+    before, the tube is therefore marked, so that its waiting workers are checked again at the end
+    of the log entry.
     """
     groups = _groups(tube)
     if groups.timer_ms is not None:

@@ -26,8 +26,8 @@ from raftd.schema.replies import JobOutcome
 def open_parent(queue: Queue, job: Job, open_ms: int) -> None:
     """Make `job` a parent, which waits for the child jobs that its client adds.
 
-    The client closes the parent when it has added all children. If it does not within `open_ms`,
-    the job is removed.
+    The client must close the parent when it has added all children. This sets a timer that removes
+    the job if it is still open after `open_ms`.
     """
     queue.workflows.parents[job.id] = Parent(True, array("q"), {})
     set_timer(queue, job.id, queue.now_ms + open_ms)
@@ -54,10 +54,11 @@ def add_child(queue: Queue, job: Job, parent_id: int) -> None:
 
 
 def forget_child(queue: Queue, job: Job) -> None:
-    """Remove a child's id from its parent's list to free memory. The parent still counts the child.
+    """Remove the id of `job` from its parent's list of children, to free memory.
 
-    Nothing changes if `job` has no parent in the queue. The removal shifts the ids of all later
-    children, so it is done only when the queue is at a limit.
+    The job stays a child: the parent still counts it, and waits for it to end. Nothing changes if
+    `job` has no parent in the queue, or has already ended. The removal takes time in proportion to
+    the number of later children, so callers use it only when space is short.
     """
     if id := find_result_reader(queue, job):  # the admission can have evicted the parent
         parent = queue.workflows.parents[id]
@@ -67,10 +68,10 @@ def forget_child(queue: Queue, job: Job) -> None:
 
 
 def restore_child(queue: Queue, job: Job, parent_id: int) -> None:
-    """Count a finished child job as pending again, because it has been restored to the queue.
+    """Make the parent `parent_id` wait again for `job`, a finished child that is back in the queue.
 
-    Nothing changes unless the job `parent_id` is still waiting, still lists this child, and has
-    counted a child as done.
+    The parent counts one child fewer as done. Nothing changes unless the parent is still waiting,
+    still lists this child, and has counted at least one child as done.
     """
     parent, parent_job = queue.workflows.parents.get(parent_id), queue.jobs.get(parent_id)
     if parent is None or parent_job is None or not parent_job.is_waiting:
@@ -102,8 +103,9 @@ def find_result_reader(queue: Queue, job: Job) -> int:
 def set_timer(queue: Queue, id: int, due_ms: int | None) -> None:
     """Set the only timer of the parent job `id` to the log time `due_ms`, or remove it if None.
 
-    When it fires, it removes a parent that still accepts children, makes a parent ready whose
-    children have ended, or cancels the next child of a cancelled parent.
+    This replaces any earlier timer. Its effect depends on the parent's state when it fires: a
+    parent that still accepts children is removed, a closed parent whose children have all ended
+    stops waiting, and a cancelled parent has its next child cancelled.
     """
     parent = queue.workflows.parents[id]
     if parent.timer_ms is not None:
@@ -119,10 +121,11 @@ def drop_parent(queue: Queue, id: int) -> None:
 
 
 def count_buried(queue: Queue, job: Job, change: int) -> None:
-    """Add `change` to the number of buried children of the job's parent, if it has one.
+    """Record that `job` has been buried (`change` is 1), or is no longer buried (-1).
 
-    If `job` is itself a parent, its children's results are checked again later: they count as
-    abandoned while it is buried.
+    Its parent's count of buried children changes, unless `job` has no parent or has already ended.
+    If `job` is itself a parent, its children's results are marked for a later check: while it is
+    buried, they do not count toward the memory limit, and can be evicted when jobs need the space.
     """
     queue.result_sets.parent_changed(job.id)
     parent = queue.workflows.parents.get(queue.workflows.parent_ids.get(job.id) or 0)
@@ -141,11 +144,14 @@ def is_superseded(queue: Queue, job: Job) -> bool:
 
 
 def is_outdated(queue: Queue, job: Job, tube: str) -> bool:
-    """Return whether the dead `job` must not return to `tube`, because a newer job has replaced it.
+    """Return whether the dead `job` must not be revived in `tube`, because a newer job replaces it.
 
-    This requires that a job with the same unique key was put to replace `job` while it ran. That
-    job must still be in `tube` or be a dead letter from it, because the same kick or replay can
-    bring it back. Otherwise, any other job that has the key in `tube` counts.
+    Return False unless `job` is dead, and a replacement with the same unique key was put while it
+    ran. In that case, return True if either holds:
+
+    - The replacement is still in `tube`, or is a dead letter from `tube`, which the same kick or
+      replay can bring back.
+    - Any other job in `tube` now has the unique key of `job`.
     """
     id = queue.workflows.replacements.get(job.id)
     if id is None or not queue.policy_record(job).dead_reason:
@@ -159,9 +165,12 @@ def is_outdated(queue: Queue, job: Job, tube: str) -> bool:
 def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     """Update the jobs that wait for `job`, which has died or is being removed.
 
-    A job that waits to replace it stops waiting. Its parent counts the `outcome`, and becomes ready
-    if it is closed and this was the last child. A dead job stays linked to both, because it can
-    return. If `job` ends twice, only the first end counts.
+    A job that waits to replace it stops waiting. Its parent counts the `outcome`. If the parent is
+    closed and has no other pending child, a timer is set that makes it ready. The parent counts
+    each child once, even if it first dies and is removed later.
+
+    A dead job can be revived, so it remembers its parent (from feature level 9) and its replacement
+    (from level 11).
     """
     workflows = queue.workflows
     queue.result_sets.parent_changed(job.id)
@@ -187,10 +196,13 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
 
 
 def job_removed(queue: Queue, job: Job, outcome: JobOutcome) -> None:
-    """Update the jobs that wait for the removed `job`: its parent and any job that replaces it.
+    """Update the jobs that depend on `job`, which is being removed with `outcome`.
 
-    If `job` is itself a parent, its children's results become ordinary results, which can be
-    evicted one by one. If `outcome` is "cancelled", start cancelling its unfinished children.
+    Its parent counts it as ended, and a job that waits to replace it stops waiting (`job_ended`).
+
+    If `job` is itself a parent, the results that were kept for it will become ordinary results,
+    which can be evicted one by one. If `outcome` is "cancelled", a timer then cancels its
+    unfinished children. With any other outcome, they stay in the queue.
     """
     job_ended(queue, job, outcome)
     parent = queue.workflows.parents.get(job.id)
@@ -206,7 +218,8 @@ def job_removed(queue: Queue, job: Job, outcome: JobOutcome) -> None:
 def end_wait(queue: Queue, job: Job) -> None:
     """End a job's wait for its children, or for the job that it replaces.
 
-    This starts its time to live. A timer makes the job ready once its own delay has passed too.
+    The job stays delayed here. A timer makes it ready at once, or when the delay with which it was
+    put has passed, if that is later. Its time to live starts now.
     """
     job.tube.delayed.remove((job.due_ms, job.id))
     job.due_ms = max(queue.now_ms, job.due_ms - WAITING_MS)

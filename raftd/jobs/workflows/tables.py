@@ -46,9 +46,11 @@ class Parent(Struct, gc=False):
         return self.total - sum(self.outcomes.values())
 
     def find_period_ms(self, created_ms: int) -> int:
-        """Return the length of the period in which a client must finish adding children.
+        """Return the total time that the client is given to add children and close this parent.
 
-        It is the whole period, not the time that remains. `created_ms` is when the parent was put.
+        It is not the time that remains. It is `period_ms` if that is set, and otherwise the time
+        from `created_ms`, when the parent was put, until its timer. Call this only while the parent
+        is open.
         """
         assert self.timer_ms is not None
         return self.period_ms or self.timer_ms - created_ms

@@ -41,8 +41,9 @@ _MIN_GIVE_WAY_MS = 1_000
 def find_next(queue: Queue, tube: Tube, now_ms: int) -> Job | None:
     """Return the ready job that `tube` would deliver next at the log time `now_ms`, or None.
 
-    This respects the order and limits of job groups, but not whether the tube itself is paused or
-    at a limit.
+    This changes nothing. It respects priorities, the rotation and limits of job groups, and that
+    jobs which keep failing let others go first for a while. It ignores whether the tube itself is
+    paused, or at its rate or concurrency limit.
     """
     job: Job | None = tube.ungrouped.min()  # type: ignore[assignment]  # see `ReadyJob`
     if tube.groups is None and tube.retries is None:
@@ -61,10 +62,11 @@ def find_next(queue: Queue, tube: Tube, now_ms: int) -> Job | None:
 
 
 def select_head(groups: TubeGroups, ungrouped: Job | None) -> Head | None:
-    """Return (priority, turn, id) of a tube's next ready job, ignoring retries, or None.
+    """Return (priority, turn, id) of a tube's next ready job that is not a retry, or None.
 
-    The candidates are the next job of each group, and `ungrouped`, the first job without a group.
-    The smallest tuple wins. The turn is lowest for the group that has waited longest to be served.
+    A retry is a job that was postponed, or left unfinished at least twice. The candidates are the
+    next job of each group that is not blocked, and `ungrouped`, the first job without a group. The
+    smallest tuple wins. The turn is lowest for the group that has waited longest to be served.
     """
     head = groups.heads.min()
     if ungrouped is None:
@@ -74,10 +76,12 @@ def select_head(groups: TubeGroups, ungrouped: Job | None) -> Head | None:
 
 
 def _find_retry(queue: Queue, tube: Tube, min_pri: int) -> Head | None:
-    """Return (priority, turn, id) of the tube's next ready job that is being retried, or None.
+    """Return (priority, turn, id) of the tube's first ready retry, in any group or none, or None.
 
-    Jobs with a priority number below `min_pri` are skipped. The turn orders the tube's job groups,
-    lowest first, and is 0 if it has none.
+    A retry is a job that was postponed, or left unfinished at least twice. Retries that their group
+    blocks are skipped, and so are those with a priority number below `min_pri` (more urgent ones).
+    The smallest tuple wins. The turn is the place of the job's group in the tube's rotation, or 0
+    if the tube has no groups.
     """
     own = (
         next(find_retry_heads(queue, tube, tube.retries.line, min_pri), None)
@@ -93,12 +97,15 @@ def _find_retry(queue: Queue, tube: Tube, min_pri: int) -> Head | None:
 def find_retry_heads(
     queue: Queue, line: Group | Tube, ready: SortedPages[Place], min_pri: int = 0
 ) -> Iterator[Head]:
-    """Yield (priority, turn, id) of the first ready retry of each priority from `min_pri` on.
+    """Yield (priority, turn, id) of the first ready retry of each priority, most urgent first.
 
-    A retry is a job that was postponed, or left unfinished at least twice. `ready` has the sort
-    keys of the ready jobs of `line`: a group, or a tube for its jobs without a group. The turn
-    orders the groups, lowest first. It is `line.retry_turn` for the priority of the retry that
-    `line` served last, and the job's own token for other priorities.
+    A retry is a job that was postponed, or left unfinished at least twice. Priority numbers below
+    `min_pri` are skipped. `line` is a job group, or a tube for its jobs without a group, and
+    `ready` has the sort keys of its ready jobs.
+
+    Among groups, the lowest turn goes first. It is the number of a reservation, and these numbers
+    increase: that of the last retry served from `line` if it had the same priority, and otherwise
+    that of the job's own last reservation.
     """
     while place := next(ready.from_item((inf, min_pri)), None):
         job = queue.jobs[place[-1]]
@@ -107,10 +114,12 @@ def find_retry_heads(
 
 
 def _yields(tube: Tube, pri: int, now_ms: int) -> bool:
-    """Return whether the tube's retried jobs of priority `pri` must let other jobs go first.
+    """Return whether the tube's retries of priority `pri` must currently let other jobs go first.
 
-    They must after a retry of the same or a more urgent priority has failed again. This lasts for
-    as long as that attempt took, up to five minutes, and until one job has overtaken them.
+    A retry is a job that was postponed, or left unfinished at least twice. When one fails again,
+    the retries of its priority and of less urgent ones step back. That ends only when both hold: as
+    much time has passed as the failed attempt took (at most five minutes), and another job has
+    overtaken them.
     """
     return pri >= tube.yield_pri and (tube.owes_turn or now_ms < tube.yield_until_ms)
 
@@ -122,13 +131,14 @@ def _is_yielding(queue: Queue, job: Job) -> bool:
 def choose_job(queue: Queue, tubes: Iterable[Tube], order: Order) -> Job | None:
     """Return the job that a worker of `tubes` should reserve next, or None. Do not reserve it.
 
-    Tubes that are paused or at a limit are skipped. `order` chooses among the others: "listed"
-    takes the first, and "age" and "turns" take the most urgent job, with ties going to the oldest
-    job or to the tubes in rotation. A tube goes last for a while if its next job is a retry and its
-    retries keep failing, or if one of its jobs lacked room for its successors.
+    Tubes that are paused or at a rate or concurrency limit are skipped. `order` chooses among the
+    others: "listed" takes the first with a job. "age" and "turns" take the most urgent job, with
+    ties going to the oldest job or to the tubes in rotation, respectively. With any order, a tube
+    goes last for a while if its next job is a retry and its retries keep failing, or if one of its
+    jobs was postponed because the jobs that it puts did not fit.
 
-    If the chosen job overtakes another tube's retries, record that, because retries that keep
-    failing wait until one job has overtaken them.
+    This has a side effect, so call it only to deliver the job. Retries that keep failing wait until
+    one job has overtaken them, and this records in the other tubes that the chosen job has done so.
     """
     jobs = []
     for tube in tubes:
@@ -156,8 +166,10 @@ def sort_tubes(queue: Queue, tubes: Iterable[Tube], order: Order) -> list[Tube]:
     """Return the tubes that have a job to deliver, in the order in which a worker serves them.
 
     With the `order` "listed", that is the given order. With "age" and "turns", the most urgent job
-    goes first, and ties go to the oldest job or to the tubes in rotation. Tubes that must let
-    others go first for a while come last. Tubes that are paused or at a limit are not left out.
+    goes first, and ties go to the oldest job or to the tubes in rotation, respectively. With any
+    order, a tube comes last for a while if its next job is a retry and its retries keep failing, or
+    if one of its jobs was postponed for lack of space. Tubes that are paused or at a rate or
+    concurrency limit are included.
     """
     jobs = filter(None, (find_next(queue, tube, queue.now_ms) for tube in tubes))
     return [job.tube for job in sorted(jobs, key=lambda job: _rank(queue, job, order))]
@@ -173,11 +185,13 @@ def _rank(queue: Queue, job: Job, order: Order) -> tuple[int, ...]:
 
 
 def give_way(queue: Queue, tube: Tube, run_ms: int) -> None:
-    """Make workers prefer other tubes to `tube` for a while, so that their jobs can free space.
+    """Make workers prefer their other tubes to `tube` for a while, regardless of priorities.
 
     Call this when a job of `tube` is postponed because the jobs that it puts in order to finish do
-    not fit. The effect lasts for `run_ms`, the duration of that attempt, but at least a second and
-    at most five minutes.
+    not fit. The jobs of other tubes can then run and free space. A worker without other jobs is
+    still served from `tube`. This lasts for `run_ms`, the duration of the postponed attempt, but at
+    least a second and at most five minutes. It never shortens such a period that is already
+    running.
     """
     until_ms = queue.now_ms + min(max(run_ms, _MIN_GIVE_WAY_MS), _MAX_YIELD_MS)
     tube.gives_way_until_ms = max(tube.gives_way_until_ms, until_ms)
@@ -187,13 +201,17 @@ def give_way(queue: Queue, tube: Tube, run_ms: int) -> None:
 
 
 def make_retry(queue: Queue, job: Job, run_ms: int, is_postponed: bool) -> None:
-    """Record that an attempt of a dequeued job has ended after `run_ms` without finishing it.
+    """Record that an attempt of `job` has ended unfinished after `run_ms`, for the order of jobs.
 
-    After its first such attempt, the job keeps its place. After the second, it is a *retry*, and is
-    ordered by the end of its last attempt. So is a job that `is_postponed` because the jobs that it
-    puts did not fit. If the job already was a retry, the tube's retries of this and less urgent
-    priorities let other jobs go first: for `run_ms`, up to five minutes, and until one job has
-    overtaken them.
+    This does not requeue the job. Call it while the job is dequeued.
+
+    - After the first such attempt, the job keeps its place among the ready jobs.
+    - After the second, it becomes a *retry*: it goes first within its priority, in the order in
+      which the last attempts ended. It does so after the first if it `is_postponed` because the
+      jobs that it puts did not fit.
+    - If it already was a retry, the tube's retries of this and less urgent priorities let other
+      jobs go first, until `run_ms` (at most five minutes) has passed and one job has overtaken
+      them.
     """
     tube, activity = job.tube, queue.edit_activity(job)
     if job.is_retry:
@@ -208,11 +226,15 @@ def make_retry(queue: Queue, job: Job, run_ms: int, is_postponed: bool) -> None:
 
 
 def job_reserved(job: Job) -> None:
-    """Record that `job` was reserved, which counts as overtaking the retried jobs of its tube.
+    """Record in the tube of `job` that its failing retries have been overtaken by this reservation.
 
-    Retries that keep failing wait until one job has overtaken them. This ends that wait, unless
-    `job` is more urgent than they are, and would have gone first anyway. If `job` is itself a
-    retry, the most urgent retries are also no longer passed over for less urgent ones.
+    When a retry fails again, the tube's retries wait for some time, and also until one other job
+    has been reserved. This fulfills the second condition only (it clears `tube.owes_turn`). If
+    `job` is itself a retry, this also ends the preference for less urgent retries over the one that
+    failed.
+
+    Nothing changes if `job` is more urgent than the waiting retries: it would have gone first
+    anyway.
     """
     tube = job.tube
     if job.pri >= tube.yield_pri:
@@ -222,9 +244,10 @@ def job_reserved(job: Job) -> None:
 
 
 def end_retries(job: Job) -> None:
-    """Forget a dequeued job's unfinished attempts for ordering, so that it sorts like a new job.
+    """Reset a dequeued job's status as a retry, so that it sorts by priority and id again.
 
-    Call this when the job is buried or moves to another tube.
+    This affects only the order of ready jobs. The job's count of attempts does not change, and it
+    can still be retried. Call this when the job is buried or moves to another tube.
     """
     if job.activity.retry_since_ms:
         job.activity.retry_since_ms = 0
