@@ -141,8 +141,9 @@ class Usage(Struct, gc=False):
     """The size of the queue after the last log entry, plus the requests accepted in this entry.
 
     `job_bytes` is the memory without kept data (results, errors and idempotency keys).
-    `queue_bytes` adds the results that parents and chords still need, for up to 12/16 of the limit
-    and without abandoned ones. Producers are rejected when it reaches the limit.
+    `queue_bytes` adds the results that parents and chords still need, for up to 12/16 of the limit.
+    Those of a dead or buried parent do not count, and those that have been idle for an hour count
+    only in proportion to the backlog. Producers are rejected when `queue_bytes` reaches the limit.
 
     `stored_bytes` is the part of `job_bytes` that requests have added, and decides whether running
     tasks can put jobs. It omits sessions, and the memory that jobs gain when they run or fail: that

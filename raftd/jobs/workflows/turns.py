@@ -5,10 +5,10 @@ group. Within a group, jobs go in order of id. A job keeps this place after one 
 After the second, or after a postponement, it is a *retry* in this module.
 
 Retries go first within their priority, in the order in which their last attempts ended. But when a
-retry fails again, the tube's retries *yield*: all other jobs, of any priority, group and tube, go
-first for as long as that attempt took. More urgent jobs or a slow worker can use up this time, so
-the retries also wait until one job has overtaken them (`Tube.owes_turn`). Neither retries nor other
-jobs can therefore starve (I64).
+retry fails again, the tube's retries of that priority and of less urgent ones *yield*: other jobs,
+of any priority, group and tube, go first for as long as that attempt took, up to five minutes. More
+urgent jobs or a slow worker can use up this time, so the retries also wait until one job has
+overtaken them (`Tube.owes_turn`). Neither retries nor other jobs can therefore starve (I64).
 
 If a job is postponed because its successors do not fit, its whole tube *gives way*: for a while,
 workers prefer their other tubes. Otherwise, the jobs that would make room might never run (I53).
