@@ -78,6 +78,6 @@ def runner(request, tmp_path_factory):
 def test_negligent_client_fails(runner, duty):
     with pytest.raises((AssertionError, RaftdError)) as failure:
         runner.finish(*find_run(duty))
-    output = "\n".join(failure.value.__notes__)
+    output = "\n".join(getattr(failure.value, "__notes__", ()))
     assert DUTIES[duty][1] in str(failure.value), output
     assert "Traceback" not in output  # a client that crashes would fail any case
