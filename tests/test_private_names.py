@@ -38,6 +38,7 @@ USED = [
     ),
     ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
     ("raftd.pki.handshake", "ssl:SSLObject", ("_sslobj",)),
+    ("raftd.server.tls.transport", "ssl:SSLObject", ("_sslobj",)),
     ("raftd.work.runners.executor", "asyncio:BaseEventLoop", ("_default_executor",)),
     (
         "raftd.work.runners.executor",

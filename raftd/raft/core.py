@@ -323,10 +323,10 @@ class Raft(RaftState):
 
     def persisted(self, number: int) -> None:
         """Record that all writes up to `number` are durable."""
-        was_storing_vote = self.election.is_storing_vote
+        was_storing_vote = not self.leader and self.election.is_storing_vote
         self.writes.completed(number)
         self.log.persisted(number)
-        if was_storing_vote and not self.leader:
+        if was_storing_vote:
             self.election.restart_timeout()
         if self.role is _CANDIDATE and self.writes.is_hard_state_durable:
             self.election.own_vote_persisted()

@@ -299,7 +299,9 @@ class Gateway:
             return False
         if self.retry_at_ms is not None:
             return now_ms >= self.retry_at_ms
-        if self._sent < len(self._unapplied) or self._is_overdue(now_ms):
+        if self._sent < len(self._unapplied):
+            return True
+        if now_ms >= self._resend_at_ms and self._is_overdue(now_ms):  # avoids a frequent call
             return True
         if self._sessions_with_commands or self._own_commands:
             return self._has_room

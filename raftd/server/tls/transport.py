@@ -78,6 +78,8 @@ class SecureTransport(ProtocolWrapper):
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
+        # `SSLObject` would add a Python call to each record.
+        self._records: ssl.SSLObject = self._tls._sslobj  # type: ignore[attr-defined]
 
     def __conform__(self, interface: object) -> SecureTransport | None:
         """Let Twisted report a half-close. `alsoProvides` is too slow for each connection."""
@@ -100,7 +102,7 @@ class SecureTransport(ProtocolWrapper):
                 self._shake_hands()
             # OpenSSL does not read ahead, and each call returns a whole record.
             while self._incoming.pending and not is_closed:
-                parts.append(part := self._tls.read(_RECORD_BYTES))
+                parts.append(part := self._records.read(_RECORD_BYTES))
                 is_closed = not part
         except ssl.SSLWantReadError:
             pass
@@ -181,12 +183,12 @@ class SecureTransport(ProtocolWrapper):
             return b""
         try:
             if len(data) <= _RECORD_BYTES:
-                self._tls.write(data)
+                self._records.write(data)
                 return self._outgoing.read()
             # A MemoryBIO never shrinks, so pass only one record through it at a time.
             view, records = memoryview(data), []
             for start in range(0, len(data), _RECORD_BYTES):
-                self._tls.write(view[start : start + _RECORD_BYTES])
+                self._records.write(view[start : start + _RECORD_BYTES])
                 records.append(self._outgoing.read())
             return b"".join(records)
         except ssl.SSLError as error:
