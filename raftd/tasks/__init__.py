@@ -18,8 +18,9 @@ Invariants:
 - `put` rejects the arguments that a worker of the same version could not decode.
 - A declared policy field or schedule takes effect when a worker starts, or the worker logs why not.
 
-Read `app.py`, `task.py` and `job.py`: the API. `attempt.py` tracks the running task, `codec.py`
-converts values, `declarations.py` configures the cluster, and `clients.py` provides connections.
+Read `app.py`, `task.py` and `job.py`: the API. `attempt.py` tracks the running task, `codec.py` and
+`models.py` convert and check values, `declarations.py` configures the cluster, and `clients.py`
+provides connections.
 """
 
 from __future__ import annotations

@@ -3,85 +3,63 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
-from itertools import count
+from functools import cached_property
 from types import NoneType
-from typing import Any, Generic, NamedTuple, TypeVar, cast, get_args, get_type_hints
+from typing import Any, Generic, NamedTuple, TypeVar, cast, get_type_hints
 
 import msgspec
 
 from raftd.client import JobResult, ResultGone
 from raftd.common.json_values import encode_json
 from raftd.errors import UNDECODABLE
+from raftd.tasks.models import check_round_trip, needs_pydantic
 from raftd.work import DeadLetter
 
 R = TypeVar("R")
 
 _split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-#: The packages of Pydantic's constraints, such as `Field(gt=0)`.
-_PYDANTIC_PACKAGES = ("pydantic", "annotated_types")
 
 
 class _Converter(NamedTuple):
+    """The JSON form of an annotation. `encode` rejects the values that `decode` would reject."""
+
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
 
 
 def _create_converter(kind: Any) -> _Converter:
-    if not _needs_pydantic(kind):
-        return _Converter(encode_json, msgspec.json.Decoder(kind, dec_hook=_load_model).decode)
+    return (_create_pydantic_converter if needs_pydantic(kind) else _create_plain_converter)(kind)
+
+
+def _create_plain_converter(kind: Any) -> _Converter:
+    decode = msgspec.json.Decoder(kind, dec_hook=_load_model).decode
+
+    def encode(value: object) -> bytes:
+        decode(data := encode_json(value))  # only the decoder checks the annotation
+        return data
+
+    return _Converter(encode, decode)
+
+
+def _create_pydantic_converter(kind: Any) -> _Converter:
     from pydantic import TypeAdapter  # the application has imported this optional package
 
     adapter = TypeAdapter(kind)
-    dump = partial(adapter.dump_json, round_trip=True, warnings=False)
+
+    def dump(value: object, by_alias: bool) -> bytes:
+        data = adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings=False)
+        check_round_trip(value, adapter.validate_json(data))
+        return data
 
     def encode(value: object) -> bytes:
         """Use the model's aliases, unless it reads only its field names."""
         with suppress(ValueError):
-            return _check(value, dump(value, by_alias=True), adapter.validate_json)
-        return _check(value, dump(value, by_alias=False), adapter.validate_json)
+            return dump(value, by_alias=True)
+        return dump(value, by_alias=False)
 
     return _Converter(encode, adapter.validate_json)
-
-
-def _check(value: object, data: bytes, decode: Callable[[bytes], object]) -> bytes:
-    """Return `data`, the JSON form of `value`. Raises ValueError if a model would not survive."""
-    if path := _find_change(value, decode(data), "value", is_validated=False):
-        raise ValueError(
-            f"{path} changes in JSON: it is secret, excluded, renamed or converted by a validator"
-        )
-    return data
-
-
-def _find_change(sent: Any, received: Any, path: str, is_validated: bool) -> str:
-    """Return the path of a part that differs, or "". Only plain values may still be converted."""
-    is_validated = is_validated or _needs_pydantic(type(sent))
-    parts: Iterable[tuple[object, object, object]]
-    if hasattr(sent, "model_dump") and hasattr(received, "model_dump"):
-        sent, received = vars(sent), vars(received)
-    if isinstance(sent, dict) and isinstance(received, dict):
-        parts = ((key, sent[key], received[key]) for key in received if key in sent)
-    elif isinstance(sent, list) and isinstance(received, list):
-        parts = zip(count(), sent, received)
-    else:  # in a field of type Any, a UUID becomes a string, as in any JSON
-        is_comparable = is_validated and (received is None or type(sent) is type(received))
-        return path if is_comparable and sent != received else ""
-    changes = (_find_change(old, new, f"{path}.{key}", is_validated) for key, old, new in parts)
-    return next(filter(None, changes), "")
-
-
-def _needs_pydantic(kind: object, aliases: tuple[object, ...] = ()) -> bool:
-    """Return whether an annotation names a model or another type of Pydantic."""
-    if hasattr(kind, "__value__"):  # an alias from a `type` statement, which can be recursive
-        return kind not in aliases and _needs_pydantic(kind.__value__, (*aliases, kind))
-    return (
-        hasattr(kind, "__pydantic_validator__")
-        or hasattr(kind, "__get_pydantic_core_schema__")
-        or type(kind).__module__.startswith(_PYDANTIC_PACKAGES)
-        or any(_needs_pydantic(argument, aliases) for argument in get_args(kind))
-    )
 
 
 def _load_model(kind: Any, value: object) -> object:
@@ -126,9 +104,7 @@ class CallCodec(Generic[R]):
         except TypeError as error:
             raise TypeError(f"task {self._tube}: {error}") from None
         fields = {name: self._convert(name, "encode", value) for name, value in arguments.items()}
-        body = encode_json({name: msgspec.Raw(field) for name, field in fields.items()})
-        self.decode_arguments(body)
-        return body
+        return encode_json({name: msgspec.Raw(field) for name, field in fields.items()})
 
     def decode_arguments(self, body: bytes) -> dict[str, Any]:
         """Return the arguments in a body. Raises TypeError or ValueError."""
@@ -157,8 +133,13 @@ class CallCodec(Generic[R]):
             raise DeadLetter(f"the task has run, but its result is invalid: {error}") from error
 
     def decode_result(self, end: JobResult) -> R:
-        """Return the result of a job that is done. Raises ResultGone."""
+        """Return the result of a job that is done. Raises ResultGone or ValueError."""
+        job = f"job {end.id} of task {self._tube}"
         if not end.body and self._hints.get("return") is not NoneType:
-            reason = end.error or "it was too large, or the task has no retain_s"
-            raise ResultGone(f"job {end.id} is done, but its result is gone: {reason}")
-        return cast(R, self._converters["return"].decode(end.body or b"null"))
+            reason = end.error or "the worker returned none, it was too large, or retain_s is unset"
+            raise ResultGone(f"{job} is done, but has no result: {reason}")
+        decode = self._converters["return"].decode
+        try:
+            return cast(R, decode(end.body or b"null"))
+        except Exception as error:  # another version or language can have stored it
+            raise ValueError(f"{job} is done, but its result is invalid: {error}") from None

@@ -69,8 +69,9 @@ class TaskJob(Generic[R]):
     async def result(self, timeout: Duration | None = None) -> R:
         """Wait until the job has ended, through all its retries, and return the task's result.
 
-        Raises TaskFailed unless the job is done, and ResultGone if its result is no longer kept.
-        After `timeout` seconds, it raises TimedOut, and the job is not affected.
+        Raises TaskFailed unless the job is done, ResultGone if it has no result, and ValueError if
+        the result does not match the annotation. After `timeout` seconds, it raises TimedOut, and
+        the job is not affected.
         """
         client = await shared_async_client(self._app.url)
         return self._to_result(await client.wait(self.id, timeout))
@@ -79,7 +80,10 @@ class TaskJob(Generic[R]):
         return self._to_result(Client.shared(self._app.url).wait(self.id, timeout))
 
     async def status(self) -> TaskStatus[R]:
-        """Return the job's state, progress and result, without waiting for its end."""
+        """Return the job's state, progress and result, without waiting for its end.
+
+        Raises ValueError if the result does not match the annotation.
+        """
         client = await shared_async_client(self._app.url)
         job = await client.peek(self.id) or await client.wait(self.id, _OUTCOME_TIMEOUT_S)
         return self._to_status(job)

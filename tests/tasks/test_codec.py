@@ -10,15 +10,17 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Generic, Literal, TypeVar
 from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, BeforeValidator, Field, HttpUrl, SecretStr
 
-from raftd.client import JobResult
+from raftd.client import JobResult, ResultGone
 from raftd.tasks import App, DeadLetter, current_job
 from raftd.testing import make_job
+
+T = TypeVar("T")
 
 
 class Card(BaseModel):
@@ -51,6 +53,33 @@ class Event(BaseModel):
     details: dict[str, Any]
 
 
+class Subscribe(BaseModel):
+    user: int
+
+
+class Unsubscribe(BaseModel):
+    user: int
+
+
+class Renew(Subscribe):
+    months: int
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T]
+
+
+class Row(BaseModel):
+    """Like a table of SQLModel, this skips validation and has an attribute that is not a field."""
+
+    name: str = ""
+    key: UUID | None = None
+
+    def __init__(self, **fields):
+        super().__init__()
+        vars(self).update(fields, _sa_instance_state=object())
+
+
 class Color(Enum):
     RED = "red"
 
@@ -80,6 +109,7 @@ def declare(kind, result=None):
         (list[Annotated[Card | Transfer, Field(discriminator="kind")]], [CARD]),
         (Card | None, None),
         (Customer, Customer(user_id=7)),
+        (Row, Row(name="Ada")),
         (Parcel, Parcel(datetime(2030, 1, 2, 3, 4, 5, 6, UTC), CARD)),
         (HttpUrl, HttpUrl("https://example.com/")),
         (dict[UUID, date], {UUID(int=7): date(2030, 1, 2)}),
@@ -129,6 +159,30 @@ def test_model_that_would_arrive_with_other_values_is_rejected(kind, value, path
         declare(kind).encode(value)
 
 
+@pytest.mark.parametrize(
+    ("kind", "value", "error"),
+    [
+        (Subscribe | Unsubscribe, Unsubscribe(user=1), "Unsubscribe would arrive as Subscribe"),
+        (tuple[Subscribe | Unsubscribe], (Unsubscribe(user=1),), "value.0 changes"),
+        (Row, Row(key=UUID(int=7)), "value.key changes in JSON: UUID would arrive as str"),
+    ],
+)
+def test_value_that_would_arrive_as_another_class_is_rejected(kind, value, error):
+    with pytest.raises(ValueError, match=error):
+        declare(kind).encode(value)
+
+
+def test_row_that_a_commit_has_unloaded_is_rejected():
+    del (row := Row(name="Ada")).name
+    with pytest.raises(ValueError, match=r"value\.name is not set"):
+        declare(Row).encode(row)
+
+
+def test_model_can_arrive_as_its_declared_base_class():
+    assert declare(Subscribe).encode(Renew(user=1, months=2)) == b'{"value":{"user":1}}'
+    assert declare(Page[int]).encode(Page(items=[1])) == b'{"value":{"items":[1]}}'
+
+
 def test_plain_values_can_be_converted():
     event = Event(details={"day": date(2030, 1, 2)})
     assert declare(Event).encode(event) == b'{"value":{"details":{"day":"2030-01-02"}}}'
@@ -156,6 +210,27 @@ def test_task_whose_result_cannot_be_encoded_is_not_retried():
 
     with pytest.raises(DeadLetter, match="its result is invalid"):
         lazy.create_handler()(make_job("{}"))
+
+
+@pytest.mark.parametrize("kind", [Decimal, None])
+def test_result_that_does_not_match_its_annotation_is_not_stored(kind):
+    task = declare(kind, result=int)
+    with pytest.raises(DeadLetter, match="its result is invalid: Expected `int`"):
+        task.create_handler()(make_job(task.encode(kind and kind(1))))
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "error", "cause"),
+    [
+        (int, b'"1"', ValueError, "Expected `int`, got `str`"),
+        (str, b"sent", ValueError, "JSON is malformed"),
+        (Card, b"{}", ValueError, "lastDigits"),
+        (int, b"", ResultGone, "the worker returned none"),
+    ],
+)
+def test_result_of_another_version_or_language_is_explained(kind, body, error, cause):
+    with pytest.raises(error, match=rf"(?s)job 7 of task shop\.echo is done, but .*{cause}"):
+        declare(kind).job(7)._to_result(JobResult(7, "shop.echo", 0, 0, body))
 
 
 @pytest.mark.parametrize(

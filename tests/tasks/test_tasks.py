@@ -85,7 +85,7 @@ def test_job_of_another_task_is_not_found(app):
 def test_result_that_was_not_kept(app):
     job = app.task(name="one", retain_s=None)(lambda: 1).put_sync()
     run_tasks(app.url, app)
-    with pytest.raises(ResultGone, match="no retain_s"):
+    with pytest.raises(ResultGone, match="retain_s is unset"):
         job.result_sync(20)
 
 
