@@ -65,7 +65,8 @@ class App(WorkerApplication, Generic[State]):
 
         `name` replaces the function's name in the tube. `cron` and `zone` put the task on a
         schedule. The other options are the fields of a `PolicyDocument`, and None removes a limit.
-        By default, a job has ten attempts, and its result is kept for an hour.
+        By default, a job has ten attempts within about two hours, and its result is kept for an
+        hour.
         """
         if function is None:
             return lambda function: self._add_task(function, options)

@@ -29,8 +29,9 @@ from raftd.client import (
 from raftd.common.json_values import encode_json
 from raftd.work.options import log
 
-#: The values of the policy fields that neither the task nor an operator has set.
-_DEFAULTS = {"max_attempts": 10, "retain_s": 3600.0}
+#: The values of the policy fields that neither the task nor an operator has set. The attempts
+#: span about two hours, so that a job survives an outage of its database.
+_DEFAULTS = {"max_attempts": 10, "backoff": Backoff(1.0, factor=3.0), "retain_s": 3600.0}
 _POLICY_FIELDS = PolicyDocument.__struct_fields__
 #: The cluster's limit for one operation.
 _POLICIES_PER_WRITE = 1_000

@@ -10,7 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from raftd.client import Backoff, Conflict, PolicyDocument
+from raftd.jobs.policies.retries import backoff_ms
 from raftd.tasks import App, declarations
+from raftd.wire.policy_document import to_policy
 
 
 def create_version(app, **options):
@@ -24,6 +26,16 @@ def test_options_are_the_fields_of_a_policy():
     """A tube that expires would lose its policy while its task still exists."""
     options = declarations.TaskOptions.__optional_keys__ - {"name", "cron", "zone"}
     assert options == set(PolicyDocument.__struct_fields__) - {"expires_s"}
+
+
+def test_default_attempts_start_within_seconds_and_outlast_an_outage(app, queue):
+    create_version(app).apply()
+    policy = to_policy(queue.policy(f"{app.name}.mail").policy)
+    delays_s = [
+        backoff_ms(policy, 1, failures) / 1000 for failures in range(1, policy.max_attempts)
+    ]
+    assert sum(delays_s[:2]) < 5
+    assert sum(delays_s) == pytest.approx(2 * 3600, rel=0.15)
 
 
 def test_declared_fields_are_set_and_other_fields_are_kept(app, queue):
@@ -54,7 +66,8 @@ def test_one_of_the_workers_that_start_together_writes(app, queue, monkeypatch, 
     workers = [create_version(app, max_attempts=4) for _ in range(count)]
     with caplog.at_level(logging.INFO, "raftd.work"), ThreadPoolExecutor(count) as pool:
         list(pool.map(lambda worker: worker.prepare_cluster(queue), workers))
-    fields = '{"max_attempts":4,"retain_s":3600.0}'
+    backoff = '{"initial_s":1.0,"factor":3.0,"max_s":3600.0}'
+    fields = f'{{"max_attempts":4,"backoff":{backoff},"retain_s":3600.0}}'
     assert caplog.messages == [f"set the policy of {app.name}.mail: {fields}"]
 
 

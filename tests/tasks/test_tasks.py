@@ -114,7 +114,7 @@ def test_successor_is_put_once_and_only_after_success(app, is_async):
         return pay(order)
 
     job = app.task(pay_async if is_async else pay).put_sync(7)
-    assert list_outcomes(app) == ["failed"]
+    assert list_outcomes(app, skip_backoff=True) == ["failed"]
     assert list_outcomes(app) == ["done", "done"]
     assert (shipped, job.result_sync(20)) == ([7], 6)
 
