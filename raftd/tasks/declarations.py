@@ -6,6 +6,7 @@ that it has read is still current. If many workers start together, only one make
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -84,6 +85,14 @@ class Declaration:
         self.cron = options.get("cron")
         self.zone = options.get("zone", "UTC")
 
+    def find_undeclared(self, policy: PolicyDocument) -> dict[str, object]:
+        """Return the fields that an operator or another version of the task has set."""
+        return {
+            name: value
+            for name, value in msgspec.to_builtins(policy).items()  # this omits the unset fields
+            if name not in self.fields and getattr(policy, name) != _DEFAULTS.get(name)
+        }
+
 
 @dataclass
 class Changes:
@@ -145,7 +154,11 @@ def update(client: Client, tasks: list[Declaration]) -> None:
 
 
 def find_leftovers(client: Client, prefix: str, tasks: list[Declaration]) -> Iterator[str]:
-    """Describe the schedules and the jobs of tasks that were removed or renamed."""
+    """Describe the policy fields, schedules and jobs that no task of this version declares."""
+    policies = {found.tube: found.policy for found in client.policies()}
+    for task in tasks:
+        if task.tube in policies and (fields := task.find_undeclared(policies[task.tube])):
+            yield _describe_undeclared(task.tube, fields)
     scheduled = {task.tube for task in tasks if task.cron is not None}
     for found in client.schedules():
         name = found.name
@@ -158,3 +171,12 @@ def find_leftovers(client: Client, prefix: str, tasks: list[Declaration]) -> Ite
                 f"no task of this version runs the {count} jobs in tube {stats.tube}; if you have "
                 f'renamed the task, give it name="{stats.tube.removeprefix(prefix)}"'
             )
+
+
+def _describe_undeclared(tube: str, fields: dict[str, object]) -> str:
+    defaults = {name: encode_json(value).decode() for name, value in _DEFAULTS.items()}
+    resets = shlex.join(f"{name}={defaults.get(name, '')}" for name in fields)
+    return (
+        f"task {tube} does not declare {encode_json(fields).decode()} in its policy; declare "
+        f"these options, or reset them with `raftd tube set {tube} --update {resets}`"
+    )

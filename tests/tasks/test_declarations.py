@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
 from unittest.mock import Mock
@@ -13,6 +14,7 @@ from raftd.client import Backoff, Conflict, PolicyDocument
 from raftd.jobs.policies.retries import backoff_ms
 from raftd.tasks import App, declarations
 from raftd.wire.policy_document import to_policy
+from tests import forks
 
 
 def create_version(app, **options):
@@ -89,3 +91,17 @@ def test_jobs_and_schedule_of_a_renamed_task_are_reported(app, queue, caplog):
     assert schedule.endswith(f"run `raftd schedule remove {app.name}.old`")
     assert f"the 2 jobs in tube {app.name}.old" in jobs
     assert jobs.endswith('name="old"')
+
+
+def test_options_that_a_rollback_leaves_are_reported_with_a_remedy(app, queue, caplog, tmp_path):
+    tube, good = f"{app.name}.mail", create_version(app, rate=5)
+    good.apply()
+    expected = queue.policy(tube).policy
+    create_version(app, rate=1, max_attempts=1, backoff=[0], time_limit_s=1, ordered=True).apply()
+    good.prepare_cluster(queue)
+    assert queue.policy(tube).policy.time_limit_s == 1
+    (warning,) = (record.message for record in caplog.records if record.levelno == logging.WARNING)
+    assert '{"max_attempts":1,"backoff":[0.0],"time_limit_s":1.0,"ordered":true}' in warning
+
+    forks.run(*shlex.split(warning.split("`")[1]), "--url", app.url, cwd=tmp_path)
+    assert queue.policy(tube).policy == expected
