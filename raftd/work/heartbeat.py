@@ -36,6 +36,8 @@ class Heartbeat:
         max_calls = options.concurrency
         #: The number of the process, from 0. A replacement has that of its predecessor.
         self.number = number
+        #: Whether a predecessor has completed the start of the worker.
+        self.is_replacement = False
         #: The attempts that have ended with earlier processes. This process logs their dead jobs,
         #: because the supervisor has neither a client nor the application's log handlers.
         self.earlier_failures: list[Failure] = []

@@ -61,6 +61,8 @@ class _Lineage(list["_Child"]):
     def __init__(self, number: int) -> None:
         super().__init__()
         self.number = number
+        #: Whether a former process has loaded its functions and entered its lifespans.
+        self.has_loaded = False
 
 
 class _Child:
@@ -70,6 +72,7 @@ class _Child:
         self.pipe = pipe
         self.lineage = lineage
         self.heartbeat = Heartbeat(options, lineage.number)
+        self.heartbeat.is_replacement = bool(lineage) or lineage.has_loaded
         self.heartbeat.slots = max(1, options.concurrency - _count_used_slots(lineage))
         self.freeze_detector = FreezeDetector(self.heartbeat, options.stop_timeout_s)
         #: Time at which it receives SIGKILL, once it has received `DUMP_SIGNAL`.
@@ -110,7 +113,8 @@ class Processes:
 
     A process that retires, is stuck or was killed by the supervisor is always replaced. Other
     processes are not restarted in a burst. If the only process exits with an error before its first
-    job, or the supervisor is killed, both end, as if they were one process.
+    job, or the supervisor is killed, both end, as if they were one process. A lifespan that fails
+    ends the worker only at its start.
     """
 
     def __init__(
@@ -241,6 +245,7 @@ class Processes:
             if (child := self._running.pop(pid, None)) is not None:
                 os.close(child.pipe)
                 child.lineage.remove(child)
+                child.lineage.has_loaded |= child.heartbeat.has_loaded
                 self._add_processes(child)
                 self._process_exited(pid, child, os.waitstatus_to_exitcode(wait_status))
 
@@ -259,7 +264,7 @@ class Processes:
         self._failures += heartbeat.find_failures(event)
         is_alone = self._count == 1 and not child.lineage
         # After the first job, any status can come from a function rather than from the worker.
-        is_crash = code < 0 or heartbeat.has_run_jobs or not is_alone
+        is_crash = code < 0 or code == LIFESPAN_STATUS or heartbeat.has_run_jobs or not is_alone
         is_stuck = was_killed or code == STUCK_STATUS
         if self._options.is_burst and heartbeat.is_retiring and not is_stuck:
             self._status = max(self._status, status)  # its replacement must not hide a crash
@@ -273,7 +278,9 @@ class Processes:
                 child.lineage[-1].retiring_s = _OVERLAP_DELAY_S - _EARLY_RETRY_DELAY_S
             else:
                 self._starts.append((0.0, child.lineage))
-        elif code in (USAGE_STATUS, LIFESPAN_STATUS) and not heartbeat.has_run_jobs:
+        elif (code == USAGE_STATUS and not heartbeat.has_run_jobs) or (
+            code == LIFESPAN_STATUS and not child.lineage.has_loaded
+        ):
             self._cannot_start, self._status = True, code
             self._stop(signal.SIGTERM)
         elif child.is_replaced:

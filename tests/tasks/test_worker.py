@@ -77,6 +77,15 @@ def test_next_process_logs_the_death_of_a_task_that_has_crashed(app, queue, star
 
 
 @pytest.mark.extended
+def test_replacement_process_keeps_the_changes_of_an_operator(app, queue, start):
+    start("shop:app", "--threads", "2", "--max-jobs", "2").read_until("running jobs from")
+    queue.set_policy(tube := f"{app.name}.forward", {"max_attempts": 7, "retain_s": 60})
+    for number in range(2):  # each call is two jobs, so a replacement runs the second call
+        assert queue.wait(queue.put(tube, json={"number": number}), 60).json == 2 * number
+    assert queue.policy(tube).policy.max_attempts == 7
+
+
+@pytest.mark.extended
 def test_tube_option_selects_tasks(app, queue, start):
     jobs = [queue.put(f"{app.name}.{name}", json={"number": 1}) for name in ("double", "forward")]
     assert start.workers.wait(start("shop:app", "-t", f"{app.name}.double", "--burst"))[0] == 0

@@ -38,6 +38,13 @@ async def wrong_password():
     raise PermissionError("wrong password")
     yield
 
+@contextmanager
+def database():
+    if notes().count("down") > notes().count("up"):
+        raise ConnectionError("the database is down")
+    note("entered")
+    yield
+
 async def undecorated():
     yield
 
@@ -114,6 +121,21 @@ def test_failed_lifespan_stops_the_worker_and_uses_no_attempt(
     arguments = "--lifespan", f"resources:{lifespan}", "--processes", processes
     status, log = workers.wait(workers.start("tasks:work", *arguments))
     assert (status, error in log, queue.peek(job).reserves) == (3, True, 0), log
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("processes", [1, 2])
+def test_replacement_whose_lifespan_fails_is_restarted(workers, queue, processes):
+    arguments = "--lifespan", "resources:database", "--processes", str(processes), "--max-jobs", "1"
+    worker = workers.start("tasks:work", *arguments)
+    workers.wait_for("entered", processes)
+    workers.note("down")
+    queue.put(workers.tube, "a")
+    worker.read_until("exited with status 3; restarting it")
+    workers.note("up")
+    workers.wait_for("entered", processes + 1)
+    queue.put(workers.tube, "b")
+    workers.wait_for("done b")
 
 
 @pytest.mark.extended

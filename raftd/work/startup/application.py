@@ -21,7 +21,7 @@ class WorkerApplication(ABC):
 
     @abstractmethod
     def prepare_cluster(self, client: Client) -> None:
-        """Configure the tubes. Each worker process calls this."""
+        """Configure the tubes. Each process of a starting worker calls this, but no replacement."""
 
     @abstractmethod
     def enter_lifespan(self, lifespans: Lifespans) -> None:

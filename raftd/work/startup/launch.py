@@ -186,7 +186,10 @@ def _run(
     from raftd.work.runners.tasks import run_loop
     from raftd.work.worker import JobWorker
 
-    if applications:
+    for application in applications:
+        application.url = options.url  # the puts of its tasks must reach the same cluster
+    # A replacement would undo the changes that a newer worker or an operator has made.
+    if applications and not heartbeat.is_replacement:
         _prepare_cluster(applications, options, heartbeat)
     if argv:
         functions = dict.fromkeys(options.tubes, CommandRunner(argv))
@@ -241,7 +244,6 @@ def _prepare_cluster(
         except Unreachable:
             log.warning("no node is reachable; retrying: %s", client.last_error)
         for application in applications:
-            application.url = options.url  # the puts of its tasks must reach the same cluster
             application.prepare_cluster(client)
 
 
