@@ -12,9 +12,9 @@ export function invalid(name: string, expected: string, value: unknown): TypeErr
 }
 
 /** Return an object with named values. A collection such as a Map would seem to be empty. */
-function record<T extends object>(name: string, value: T): T {
+export function record<T extends object>(name: string, value: T, expected = "a plain object"): T {
   if (typeof value === "object" && value && !(Symbol.iterator in value)) return value;
-  throw invalid(name, "a plain object", value);
+  throw invalid(name, expected, value);
 }
 
 /** Reject a misspelled option, which would otherwise have no effect. */

@@ -92,6 +92,7 @@ export function decodePolicy(fields: Fields): Policy {
 
 function encodeBackoff(backoff: readonly number[] | Backoff): Fields {
   if (Array.isArray(backoff)) return [backoff.map((ms) => check.duration("backoff", ms)), 0, 0];
+  check.record("backoff", backoff, "an array of milliseconds or an object with initialMs");
   check.checkOptions(backoff, ["initialMs", "factor", "maxMs"]);
   const { initialMs, factor = 2, maxMs = 3_600_000 } = backoff as Backoff;
   const delays = [check.duration("initialMs", initialMs)];

@@ -124,6 +124,7 @@ function toDelay({ delayMs, runAt }: JobOptions): number | Date {
 
 function toUnique(unique: string | UniqueOptions): Unique {
   const options = typeof unique === "string" ? { key: unique } : unique;
+  check.record("unique", options, "a string or an object with a key");
   check.checkOptions(options, ["key", "until", "forMs", "replace", "maxDelayMs"]);
   const { key, until = "deleted", forMs, replace, maxDelayMs } = options;
   return [

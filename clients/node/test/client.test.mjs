@@ -109,6 +109,7 @@ test("invalid arguments are named", async (t) => {
     [{ json: 1, headers: { n: 1 } }, /n must be a string/],
     [{ json: 1, headers: new Map([["a", "b"]]) }, /headers must be a plain object/],
     [{ json: 1, headers: new Headers({ a: "b" }) }, /headers must be a plain object/],
+    [{ json: 1, unique: 12 }, /unique must be a string or an object/],
     [{ json: 1, unique: "👍"[0] }, /unique must be valid Unicode/],
     [{ json: 1, signal: { throwIfAborted() {} } }, /signal must be an AbortSignal/],
   ]) {

@@ -117,6 +117,7 @@ test("invalid policies, schedules and states are named, and the client continues
     [policy({ maxAttempts: 0 }), TypeError, /maxAttempts must be/],
     [policy({ rate: 0.0001 }), TypeError, /rate must be/],
     [policy({ overflow: "drop" }), TypeError, /overflow must be "reject" or/],
+    [policy({ backoff: 1000 }), TypeError, /backoff must be an array of milliseconds or/],
     [policy({ backoff: { type: "fixed" } }), TypeError, /unknown option type/],
     [policy({ burst: 2 }), Refused, /requires rate/],
     [policy({ deadLetter: "invalid" }), Refused, /cycle/],
