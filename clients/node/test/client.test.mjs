@@ -74,6 +74,22 @@ test("wait ends with the job, its timeout, its signal or the client", async (t) 
   await Promise.all([assert.rejects(queue.wait(second), /closed/), queue.close()]);
 });
 
+test("reading a missing result or an empty body as JSON names the cause", async (t) => {
+  const queue = cluster.connect(t);
+  const assertFails = (content, message) =>
+    assert.throws(() => content.json, { name: "SyntaxError", message });
+  const id = await queue.put("empty", { body: "" });
+  assertFails(await queue.peek(id), /the body is empty/);
+  await queue.cancel(id);
+  assertFails(await queue.wait(id), `job ${id} has no result: its outcome is "cancelled"`);
+
+  queue.work("empty", (job) => job.json);
+  const run = async (json) => queue.wait(await queue.put("empty", { json }));
+  assertFails(await run({}), /has no retainMs/);
+  await queue.setPolicy("empty", { retainMs: 600_000 });
+  assertFails(await run(null), /returned nothing/);
+});
+
 test("a signal of another implementation works", async (t) => {
   const [queue, listeners] = [cluster.connect(t), new Set()];
   const signal = {

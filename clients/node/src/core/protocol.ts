@@ -384,11 +384,15 @@ export interface JobResult extends Content {
   error: string;
 }
 
+const NOT_STORED = "its handler returned nothing or too much, or its tube's policy has no retainMs";
+
 export function wait(id: number, timeoutMs: number): Request<JobResult | "pending" | "unknown"> {
-  const parse = ([, outcome, tube, failures, result, error]: Fields) =>
-    outcome === "pending" || outcome === "unknown"
-      ? outcome
-      : Object.assign(new Content(result ?? EMPTY), { id, tube, outcome, failures, error });
+  const parse = ([, outcome, tube, failures, result, error]: Fields) => {
+    if (outcome === "pending" || outcome === "unknown") return outcome;
+    const cause = outcome === "done" ? error || NOT_STORED : `its outcome is "${outcome}"`;
+    const content = new Content(result ?? EMPTY, `job ${id} has no result: ${cause}`);
+    return Object.assign(content, { id, tube, outcome, failures, error });
+  };
   return { kind: "wait", fields: () => [36, id, timeoutMs], parse };
 }
 
