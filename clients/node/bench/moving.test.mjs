@@ -2,9 +2,10 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import fs from "node:fs";
 import { after, describe, test } from "node:test";
 import { DelayedError, FlowProducer, Queue, QueueEvents, UnrecoverableError, Worker } from "bullmq";
-import { DeadLetter, Snooze } from "raftd";
+import { Bury, DeadLetter, Snooze } from "raftd";
 import { Cluster, collect, startProgram, until } from "../test/cluster.mjs";
 import { startRedis } from "./redis.mjs";
 
@@ -23,6 +24,12 @@ function open(t) {
   };
   const work = (handler, options) => own(new Worker(tube, handler, { connection, ...options }));
   return { tube, own, work, bull: own(new Queue(tube, { connection })), queue: cluster.connect(t) };
+}
+
+/** Return the first code that the table gives for a name of BullMQ. */
+function counterpartOf(name) {
+  const guide = fs.readFileSync(new URL("../../../docs/node.md", import.meta.url), "utf8");
+  return new RegExp(`^\\|[^|]*\`${name}\`[^|]*\\| \`(.*?)\``, "m").exec(guide)[1];
 }
 
 const fail = () => Promise.reject(new Error("broken"));
@@ -76,16 +83,17 @@ describe("moving from BullMQ", { concurrency: true }, () => {
         const [theirs, ours] = [[], []];
         const put = async (data) => {
           await bull.add("job", data, { attempts: 5, ...options });
-          return queue.put(tube, { json: data, unique: "key" });
+          return queue.put(tube, { json: data, [counterpartOf(name)]: "key" });
         };
         const run = (seen, data, Permanent) => {
           seen.push(data);
           if (isFailure) throw new Permanent("invalid");
         };
+        const Verdict = { Bury, DeadLetter }[counterpartOf("UnrecoverableError")];
         const id = await put("first");
         await put("ignored");
         const worker = work(async (job) => run(theirs, job.data, UnrecoverableError));
-        queue.work(tube, (job) => run(ours, job.json, DeadLetter));
+        queue.work(tube, (job) => run(ours, job.json, Verdict));
         await Promise.all([once(worker, isFailure ? "failed" : "completed"), queue.wait(id)]);
         await put("again");
         await until(() => theirs.length + ours.length === 4);
@@ -175,6 +183,23 @@ describe("moving from BullMQ", { concurrency: true }, () => {
     assert.deepEqual([await bull.count(), (await queue.stats(tube)).ready, ...found], [2, 2, 2, 2]);
     await Promise.all([bull.drain(), queue.clear(tube, "ready")]);
     assert.deepEqual([await bull.count(), (await queue.stats(tube)).ready], [0, 0]);
+  });
+
+  test("a replay respects unique keys, and kickJob does not", async (t) => {
+    const { tube, queue } = open(t);
+    await queue.setPolicy(tube, { maxAttempts: 1 });
+    const put = (unique) => queue.put(tube, { json: 1, unique });
+    const worker = queue.work(tube, fail);
+    const [taken, free] = await Promise.all(["taken", "free"].map(put));
+    await Promise.all([taken, free].map((id) => queue.wait(id)));
+    await worker.stop();
+    await put("taken");
+    const [, command] = /^raftd (.*)/.exec(counterpartOf("retry"));
+    await assert.rejects(cluster.raftd(command.replace("TUBE", tube)), /jobs skipped: 1/);
+    const states = [(await queue.peek(taken)).state, (await queue.peek(free)).state];
+    assert.deepEqual(states, ["buried", "ready"]);
+    await queue.kickJob(taken);
+    assert.equal((await queue.stats(tube)).ready, 3);
   });
 
   test("a crash counts as a failed attempt only in raftd", async (t) => {

@@ -66,12 +66,22 @@ test("the guide's examples compile strictly and run, in both module systems", as
     worker.kill("SIGTERM");
     assert.equal(await worker.status, 0);
   }
-  const mailed = cluster.connect(t).findJobs("shop.audit", { body: "mailed" });
+  const queue = cluster.connect(t);
+  const mailed = queue.findJobs("shop.audit", { body: "mailed" });
   assert.equal((await collect(mailed)).length, 4);
 
+  // After an unhandled rejection, the worker finishes its running jobs before it exits.
+  const source = fs.readFileSync(path.join(project, "worker.mjs"), "utf8");
+  const forgetful = source.replace("await sleep(", 'Promise.reject(new Error("not awaited")); $&');
+  write("forgetful.mjs", forgetful);
+  const id = await queue.put("shop.mail", { json: { to: "eve@example.com" } });
+  const rejecting = start("forgetful.mjs");
+  await until(() => rejecting.exitCode !== null);
+  assert.equal(await rejecting.status, 1);
+  assert.match(rejecting.output, new RegExp(`Error: not awaited.*job ${id}: sent`, "s"));
+
   // The worker also exits if its handler ignores the signal.
-  const stubborn = fs
-    .readFileSync(path.join(project, "worker.mjs"), "utf8")
+  const stubborn = source
     .replace(/sleep\(.*/, 'sleep(3_600_000, console.log("started"));')
     .replace("close()", "close({ graceMs: 0 })");
   write("stubborn.mjs", stubborn);

@@ -30,6 +30,21 @@ print(queue.wait(queue.put("to-node", json=job.json, headers=job.headers), 60).t
   assert.deepEqual((await queue.wait(id)).json, { python: json, headers });
 });
 
+test("a Python task receives an object, and a string or null that is encoded as JSON", async (t) => {
+  const queue = cluster.connect(t);
+  await queue.setPolicy("shop.echo", { retainMs: 600_000 });
+  queue.work("shop.echo", ({ json: { value } }) => (value?.a ? value : JSON.stringify(value)));
+  const output = await python(
+    `import json, sys
+from raftd.tasks import App
+@App("shop", url=sys.argv[1]).task
+def echo(value: dict | str | None) -> dict | str | None: ...
+print(json.dumps([echo.put_sync(each).result_sync(timeout=60) for each in ({"a": 1}, "7", None)]))`,
+    cluster.url,
+  );
+  assert.deepEqual(JSON.parse(output), [{ a: 1 }, "7", null]);
+});
+
 test("an idempotency key means the same put in Node.js, Python and HTTP", async (t) => {
   const queue = cluster.connect(t);
   const runAt = new Date("2090-01-01T00:00:00.123Z");
