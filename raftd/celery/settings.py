@@ -7,6 +7,7 @@ that are added with `app.add_defaults` would instead precede those of `config_fr
 from __future__ import annotations
 
 import logging
+import os
 import re
 from collections.abc import Collection
 from functools import partial
@@ -38,6 +39,13 @@ _SUFFIXES = {
     **dict.fromkeys(("task_default_queue", "control_exchange", NAMESPACE_SETTING), ""),
     **dict.fromkeys(("event_exchange", "event_queue_prefix"), ".events"),
 }
+#: The environment variables that Celery prefers to all settings.
+_URL_VARIABLES = (
+    "CELERY_BROKER_URL",
+    "CELERY_BROKER_READ_URL",
+    "CELERY_BROKER_WRITE_URL",
+    "CELERY_RESULT_BACKEND",
+)
 #: Maximum number of tasks that the warning names for each setting.
 _MAX_NAMES = 3
 
@@ -179,6 +187,25 @@ def _describe_remedy(app: Celery) -> str:
             'queue_order_strategy to "priority"'
         )
     return remedy
+
+
+def warn_of_overriding_variables(app: Celery) -> None:
+    """Log a warning for each environment variable that replaces raftd after `configure`.
+
+    A backend without a URL, such as `django-db`, is probably intended. The warning omits the URL,
+    which can contain a password.
+    """
+    if app not in _arguments:
+        return
+    for name in _URL_VARIABLES:
+        url = os.environ.get(name, "")
+        if "://" in url and not url.startswith((SCHEME, SECURE_SCHEME)):
+            log.warning(
+                "the environment variable %s overrides raftd.celery.configure with a URL that is "
+                "not raftd's; unset it in all programs, or move the URL to the application's "
+                "settings to keep it",
+                name,
+            )
 
 
 def warn_of_unused_default_queue(app: Celery, consumed: Collection[str]) -> None:

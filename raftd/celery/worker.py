@@ -24,7 +24,11 @@ from kombu import Message
 from raftd.celery import early_jobs
 from raftd.celery.pools import correct_pool, find_size
 from raftd.celery.request import extend_request
-from raftd.celery.settings import warn_of_unsafe_settings, warn_of_unused_default_queue
+from raftd.celery.settings import (
+    warn_of_overriding_variables,
+    warn_of_unsafe_settings,
+    warn_of_unused_default_queue,
+)
 from raftd.client import Job
 from raftd.client.brokers.early_acks import EarlyAckWarning
 from raftd.client.brokers.reports import describe_attempt
@@ -82,6 +86,7 @@ def _worker_started(sender: Consumer, **_: object) -> None:
     event_exchanges.add(sender.app.conf.event_exchange)
     celery_worker_created.set()  # with another broker, this module is imported after `worker_init`
     celery_worker_started.set()
+    warn_of_overriding_variables(sender.app)
     if _is_raftd(sender.connection.transport):
         warn_of_unsafe_settings(sender.app, isinstance(sender.pool, prefork.TaskPool))
         warn_of_unused_default_queue(sender.app, [q.name for q in sender.task_consumer.queues])

@@ -212,6 +212,23 @@ def test_worker_warns_if_no_queue_receives_the_default_route(caplog, declared, c
     assert [f"add it to {remedy}," in text for text in caplog.messages] == [True] * bool(remedy)
 
 
+@pytest.mark.parametrize(
+    "name", ["BROKER_URL", "BROKER_READ_URL", "BROKER_WRITE_URL", "RESULT_BACKEND"]
+)
+@pytest.mark.parametrize(
+    ("value", "warns"), [("redis://:secret@old", True), (OWN_URL, False), ("django-db", False)]
+)
+def test_worker_warns_of_a_variable_that_replaces_raftd(caplog, monkeypatch, name, value, warns):
+    monkeypatch.setenv(f"CELERY_{name}", value)
+    settings.warn_of_overriding_variables(app := create_app())
+    assert not caplog.messages
+    configure(app)
+    settings.warn_of_overriding_variables(app)
+    assert getattr(app.conf, name.lower()) == value
+    assert [f" CELERY_{name} " in text for text in caplog.messages] == [True] * warns
+    assert "secret" not in caplog.text
+
+
 def test_report_shows_a_url_with_several_ports():
     url = f"{URL},127.0.0.1:21002"
     assert maybe_sanitize_url(f"{url}?token=secret") == url  # as in Celery 5.3 to 5.5
