@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from math import inf
 from mmap import mmap
 from time import monotonic
+from traceback import walk_tb
 from typing import Any, NamedTuple, TypeAlias
 
 from billiard.einfo import ExceptionInfo
@@ -153,6 +154,14 @@ def _follows_function(error: BaseException) -> bool:
     return earlier is not None
 
 
+def _describe_action(request: dict[str, object], error: Exception) -> str:
+    """Return the action that has failed. Celery sends the next tasks before it stores a result."""
+    functions = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
+    if "mark_as_done" in functions and (request.get("chain") or request.get("callbacks")):
+        return "store its result (its next tasks were sent, and a kick sends them again)"
+    return "store its state or send its next tasks"
+
+
 def _task_started(sender: Task, **_: object) -> None:
     if sender.request.is_eager:
         return
@@ -189,7 +198,7 @@ def _internal_error_raised(request: dict[str, object], exception: Exception, **_
         attempt.rejection = Verdict.from_error("bury", exception)
     elif isinstance(exception, RaftdError) or (attempt.has_run and _has_next_tasks(request)):
         if not isinstance(exception, RaftdError):
-            vars(exception).setdefault("raftd_action", "store its state or send its next tasks")
+            vars(exception).setdefault("raftd_action", _describe_action(request, exception))
         attempt.keep_job(exception)
     elif attempt.job_id and not attempt.has_run:
         raise _StartError(exception)

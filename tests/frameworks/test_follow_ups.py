@@ -1,13 +1,16 @@
-"""Test which Celery tasks wait for room without a time limit."""
+"""Test which Celery tasks wait for room without a time limit, and why their jobs are kept."""
 
 from __future__ import annotations
 
 from contextvars import copy_context
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
 celery = pytest.importorskip("celery", reason="requires Celery: pip install '.[celery]'")
+
+from celery.app.trace import build_tracer  # noqa: E402
 
 from raftd.celery import follow_ups  # noqa: E402
 from raftd.client.calls.attempts import current_attempt  # noqa: E402
@@ -43,3 +46,24 @@ def test_puts_of_a_task_name_its_job():
         return to_put("next", [b""], PutOptions()).running_job
 
     assert [follow_ups.run_attempt(7, None, trace), trace()] == [7, 0]
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+@pytest.mark.parametrize("link", ["chain", "callbacks"])
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_error_of_a_buried_step_says_whether_its_successor_was_sent(link, is_sent):
+    app = celery.Celery(set_as_current=False)
+
+    @app.task(shared=False)
+    def task():
+        pass
+
+    trace = build_tracer(task.name, task, app=app)
+    request = {"id": "a", "delivery_info": {}, link: [dict(STEP)]}
+    with (
+        patch.object(celery.Signature, "apply_async", side_effect=None if is_sent else OSError),
+        patch.object(task.backend, "store_result", side_effect=OSError),
+    ):
+        end = follow_ups.run_attempt(1, None, trace, "a", (), {}, request)
+    action, error = end.verdict[:2]
+    assert (action, "its next tasks were sent" in error) == ("bury", is_sent)
