@@ -89,7 +89,7 @@ def test_task_that_kills_its_worker_is_set_aside_with_its_neighbor(terminal, que
     tube = TUBES[framework]
     save_application(terminal, framework, CRASH)
     terminal.follow(framework, "raftd tube set")
-    terminal.run(f"raftd tube set {tube} --update 'backoff=[0]'")  # the default adds two minutes
+    terminal.run(f"raftd tube set {tube} --update 'backoff=[0]'")  # instead of six minutes
     terminal.run("python send.py innocent fatal")
     for _ in range(5):
         assert count_jobs(queue, f"{tube}.dead", "ready") == 0
