@@ -129,7 +129,7 @@ def _limit_size(max_bytes: int, parts: Iterable[bytes]) -> Iterator[bytes]:
         if size > max_bytes:
             raise OSError(
                 errno.ENOSPC,
-                f"the snapshot exceeds the {max_bytes} bytes of available disk space",
+                f"the snapshot exceeds the {max(0, max_bytes)} bytes of available disk space",
             )
         yield part
 

@@ -247,6 +247,16 @@ def test_failed_snapshot_keeps_the_log():
     assert [item.index for item in machine.power_cycle().entries] == [1]
 
 
+def test_snapshot_without_room_reports_no_negative_space():
+    machine, reasons = Machine(), []
+    machine.start()
+    machine.write([entry(1)])
+    machine.store.snapshots.take(
+        META, lambda: iter(PIECES), -22, lambda snapshot, reason: reasons.append(reason)
+    )
+    assert "exceeds the 0 bytes of available disk space" in reasons[0]
+
+
 def test_copy_of_a_torn_tail_is_deleted_with_its_segment():
     machine = compacted()
     copy = f"{DATA}/log/" + machine.segment(0).rpartition("/")[2] + ".torn-at-60"

@@ -68,9 +68,10 @@ def run(options: ThroughputOptions, console: Console) -> None:
         directory = Path(options.data or gettempdir()).resolve()
         host.show_python(console)
         sync_s = host.sync_time_s(directory)
+        added = f", of which --slow-disk adds {options.slow_disk:g}" if options.slow_disk else ""
         console.print(
             f"data in {directory}: writing {host.SYNC_BYTES} bytes with fdatasync "
-            f"takes {sync_s * 1e3:.2f} ms",
+            f"takes {sync_s * 1e3:.2f} ms{added}",
             highlight=False,
             soft_wrap=True,
         )
