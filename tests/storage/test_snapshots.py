@@ -248,13 +248,11 @@ def test_failed_snapshot_keeps_the_log():
 
 
 def test_snapshot_without_room_reports_no_negative_space():
-    machine, reasons = Machine(), []
+    machine = Machine()
     machine.start()
     machine.write([entry(1)])
-    machine.store.snapshots.take(
-        META, lambda: iter(PIECES), -22, lambda snapshot, reason: reasons.append(reason)
-    )
-    assert "exceeds the 0 bytes of available disk space" in reasons[0]
+    with pytest.raises(OSError, match="exceeds the 0 bytes of available disk space"):
+        machine.store.snapshots.take(META, lambda: iter(PIECES), -22, pytest.fail)
 
 
 def test_copy_of_a_torn_tail_is_deleted_with_its_segment():
