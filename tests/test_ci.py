@@ -13,15 +13,15 @@ DISPATCHER = (ROOT / ".ci/run").read_text()
 
 def list_stages(*groups):
     values = re.findall(rf'(?m)^(?:{"|".join(groups)})\+?="(.*)"', DISPATCHER)
-    return set(" ".join(values).split())
+    return set(" ".join(values).split()) - {"$wide"}
 
 
 def test_each_stage_belongs_to_a_group():
     files = {path.name for path in (ROOT / ".ci/stages").iterdir()}
-    assert list_stages("default", "quick", "long") == files
+    assert list_stages("default", "quick", "wide", "long") == files
 
 
-def test_workflow_runs_the_default_stages():
+def test_workflow_runs_the_default_and_the_wide_stages():
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
     stages = workflow["jobs"]["linux"]["strategy"]["matrix"]["stage"]
-    assert set(stages) == list_stages("default")
+    assert set(stages) == list_stages("default", "wide")

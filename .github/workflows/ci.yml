@@ -24,7 +24,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The default stages of .ci/run.
+        # The default and the wide stages of .ci/run.
         stage:
           - image
           - newest
@@ -44,6 +44,9 @@ jobs:
           - shop
           - load
           - timing
+          - overload
+          - releases
+          - benchmarks
     steps:
       - uses: actions/checkout@v5
         with:
