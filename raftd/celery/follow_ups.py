@@ -55,6 +55,8 @@ class _PoolAttempt(TaskAttempt):
     #: Whether Celery has sent `task_prerun`. An earlier exception is due to an invalid message.
     is_prepared: bool = False
     has_run: bool = False
+    #: Whether a step of a chain follows. Older versions of Celery remove it from the request.
+    has_next_step: bool = False
     rejection: Verdict | None = None
     #: The first error after which the job must be kept. A task can handle other errors.
     unhandled: BaseException | None = None
@@ -66,6 +68,10 @@ class _PoolAttempt(TaskAttempt):
     def keep_job(self, error: BaseException) -> None:
         self.request_failed(error)
         self.unhandled = self.unhandled or error
+
+    def has_next_tasks(self, request: Context | dict[str, object]) -> bool:
+        names = "chain", "callbacks", "errbacks", "chord"
+        return self.has_next_step or any(request.get(name) for name in names)
 
 
 class _ForeignAttempt(TaskAttempt):
@@ -127,10 +133,6 @@ def to_rejection(error: BaseException) -> TraceResult:
     return 1, ExceptionInfo((Reject, Reject(repr(error), requeue=True), error.__traceback__)), 0.0
 
 
-def _has_next_tasks(request: Context | dict[str, object]) -> bool:
-    return any(request.get(name) for name in ("chain", "callbacks", "errbacks", "chord"))
-
-
 def _completes_chord(task: Task) -> bool:
     """Return whether a task may send the body of a chord. If that fails, Celery fails the chord."""
     return bool(task.request.chord) or task.name == "celery.chord_unlock"
@@ -154,10 +156,10 @@ def _follows_function(error: BaseException) -> bool:
     return earlier is not None
 
 
-def _describe_action(request: dict[str, object], error: Exception) -> str:
+def _describe_action(error: Exception, has_successors: bool) -> str:
     """Return the action that has failed. Celery sends the next tasks before it stores a result."""
     functions = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
-    if "mark_as_done" in functions and (request.get("chain") or request.get("callbacks")):
+    if "mark_as_done" in functions and has_successors:
         return "store its result (its next tasks were sent, and a kick sends them again)"
     return "store its state or send its next tasks"
 
@@ -168,6 +170,7 @@ def _task_started(sender: Task, **_: object) -> None:
     if isinstance(attempt := current_attempt.get(), _PoolAttempt):
         is_in_chord = _completes_chord(sender) or _leads_to_chord(sender.request.chain or ())
         attempt.can_repeat = sender.acks_late and not is_in_chord
+        attempt.has_next_step = bool(sender.request.chain)
         attempt.waits = attempt.is_prepared = True
     elif attempt is None:
         current_attempt.set(_ForeignAttempt(waits=False))
@@ -181,7 +184,7 @@ def _task_ended(sender: Task, state: str | None, retval: object, **_: object) ->
     if not isinstance(attempt, _PoolAttempt):
         return
     attempt.waits, attempt.has_run = False, state is not None
-    if isinstance(retval, EncodeError) and _has_next_tasks(sender.request):
+    if isinstance(retval, EncodeError) and attempt.has_next_tasks(sender.request):
         attempt.keep_job(retval)
     # In other states, the task has handled the error, or its retry has been stored.
     elif attempt.error and (state in (states.FAILURE, states.REJECTED) or _completes_chord(sender)):
@@ -196,9 +199,10 @@ def _internal_error_raised(request: dict[str, object], exception: Exception, **_
     attempt.has_run |= _follows_function(exception)
     if not attempt.is_prepared:
         attempt.rejection = Verdict.from_error("bury", exception)
-    elif isinstance(exception, RaftdError) or (attempt.has_run and _has_next_tasks(request)):
+    elif isinstance(exception, RaftdError) or (attempt.has_run and attempt.has_next_tasks(request)):
         if not isinstance(exception, RaftdError):
-            vars(exception).setdefault("raftd_action", _describe_action(request, exception))
+            has_successors = attempt.has_next_step or bool(request.get("callbacks"))
+            vars(exception).setdefault("raftd_action", _describe_action(exception, has_successors))
         attempt.keep_job(exception)
     elif attempt.job_id and not attempt.has_run:
         raise _StartError(exception)
