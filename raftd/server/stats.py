@@ -178,6 +178,7 @@ def own_status(node: Node, context: ServerContext, http: str) -> PeerStatusReply
             for name, left_s in expiring[:_MAX_CLIENT_PROBLEMS]
         ),
         is_lagging=node.is_lagging,
+        slow_write_s=node.history.find_slow_write_s(),
     )
 
 

@@ -148,6 +148,7 @@ class PeerStatusReply(msgspec.Struct, frozen=True, array_like=True, tag=34):
     refused_puts: Annotated[tuple[RefusedPuts, ...], Since(11)] = ()
     expiring_certificates: Annotated[tuple[ExpiringCertificate, ...], Since(11)] = ()
     is_lagging: Annotated[bool, Since(11)] = False
+    slow_write_s: Annotated[float, Since(11)] = 0.0
 
 
 class BodyRequest(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):

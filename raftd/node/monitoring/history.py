@@ -304,6 +304,15 @@ class NodeHistory:
 
     # -- reading ------------------------------------------------------------------------------
 
+    def find_slow_write_s(self) -> float:
+        """Return the time of the slowest disk writes in a typical sample of the last minute.
+
+        A single stall does not count, so the result is 0 unless three samples have writes.
+        """
+        points = self.series[0].points("fsync_p99_s")[-60 // SAMPLE_INTERVAL_S :]
+        known = sorted(point for point in points if point is not None)
+        return known[len(known) // 2] if len(known) >= 3 else 0.0
+
     def active_tubes(self) -> list[str]:
         """Return the names of the tubes with events in the period of `recent`."""
         first = find_first_recent(self.samples)

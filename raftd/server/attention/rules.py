@@ -72,6 +72,8 @@ MIN_MISSED_S = 60
 MIN_REFUSED_JOBS = 5
 #: Seconds after the last refusal for which a client counts as still being refused.
 ONGOING_S = 300
+#: The time of disk writes above which a disk is slow, as for the alert `RaftdSlowDisk`.
+SLOW_WRITE_S = 0.1
 
 _RENEW = "see `raftd docs security renew`"
 _SKIP_CAUSES: dict[SkipCause, str] = {
@@ -382,6 +384,10 @@ def check_node(
         text = "The node cannot keep up with the cluster."
         detail = "It sends its clients to other nodes. Check its disk, network and processor."
         found.append(Symptom("node-lagging", Harm.IMMINENT, text, detail))
+    elif status.slow_write_s > SLOW_WRITE_S:
+        text = f"The disk is slow: writes take up to {format_seconds(status.slow_write_s)}."
+        detail = "If another node fails, every put waits for this disk."
+        found.append(Symptom("node-lagging", Harm.AT_RISK, text, detail))
     if status.is_low_on_disk or status.free_bytes < 2 * min_free_disk_bytes:
         text = f"Disk space is low: {status.free_bytes >> 20:,} MiB are free."
         harm = Harm.IMMINENT if status.is_low_on_disk else Harm.AT_RISK

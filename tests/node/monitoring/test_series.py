@@ -42,6 +42,21 @@ def test_rates_cover_interval_between_samples():
     assert finest.points("fsync_p99_s") == [None, None, None]
 
 
+def test_disk_is_slow_only_while_most_samples_have_slow_writes():
+    queue = Queue()
+
+    def write(*seconds):
+        for duration_s in seconds:
+            queue.fsync_s.observe(duration_s)
+            queue.sample()
+        return queue.history.find_slow_write_s()
+
+    assert write(0.4) == 0
+    assert write(0.001, 0.001) <= 0.001
+    assert write(0.4, 0.4) > 0.2
+    assert write(*[0.001] * 7) <= 0.001
+
+
 @pytest.mark.parametrize(
     ("counts", "share", "expected"),
     [
