@@ -6,6 +6,7 @@ that it has read is still current. If many workers start together, only one make
 
 from __future__ import annotations
 
+import re
 import shlex
 import time
 from collections.abc import Iterator, Sequence
@@ -33,6 +34,11 @@ from raftd.work.options import log
 #: The values of the policy fields that neither the task nor an operator has set. The attempts
 #: span about two hours, so that a job survives an outage of its database.
 _DEFAULTS = {"max_attempts": 10, "backoff": Backoff(1.0, factor=3.0), "retain_s": 3600.0}
+#: A schedule skips its occurrences while its job waits for a retry. With the default backoff, a
+#: task that runs several times an hour would therefore stay idle long after an outage.
+_FREQUENT_BACKOFF = Backoff(1.0, factor=3.0, max_s=60.0)
+#: A cron expression whose first field has more than one minute.
+_FREQUENT_CRON = re.compile(r"\s*\d*[*,/-]")
 _POLICY_FIELDS = PolicyDocument.__struct_fields__
 #: The cluster's limit for one operation.
 _POLICIES_PER_WRITE = 1_000
@@ -84,6 +90,8 @@ class Declaration:
         self.fields = {name: getattr(policy, name) for name in fields}
         self.cron = options.get("cron")
         self.zone = options.get("zone", "UTC")
+        if _FREQUENT_CRON.match(self.cron or ""):
+            self.fields.setdefault("backoff", _FREQUENT_BACKOFF)
 
     def find_undeclared(self, policy: PolicyDocument) -> dict[str, object]:
         """Return the fields that an operator or another version of the task has set."""

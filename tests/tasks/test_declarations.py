@@ -40,6 +40,21 @@ def test_default_attempts_start_within_seconds_and_outlast_an_outage(app, queue)
     assert sum(delays_s) == pytest.approx(2 * 3600, rel=0.15)
 
 
+@pytest.mark.parametrize(
+    ("options", "max_s"),
+    [
+        ({"cron": "* * * * *"}, 60),
+        ({"cron": "*/5 9-17 * * *"}, 60),
+        ({"cron": "0,30 * * * *"}, 60),
+        ({"cron": "0 */6 * * *"}, 3600),
+        ({"cron": "* * * * *", "backoff": Backoff(1, max_s=900)}, 900),
+    ],
+)
+def test_retries_do_not_block_a_frequent_schedule_for_long(app, queue, options, max_s):
+    create_version(app, **options).apply()
+    assert queue.policy(f"{app.name}.mail").policy.backoff.max_s == max_s
+
+
 def test_declared_fields_are_set_and_other_fields_are_kept(app, queue):
     queue.set_policy(tube := f"{app.name}.mail", {"max_attempts": 3, "concurrency": 2, "rate": 9})
     declared = create_version(app, rate=100 / 60, backoff=Backoff(10), cron="0 3 * * *")
