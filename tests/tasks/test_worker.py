@@ -23,6 +23,7 @@ from tasks import note
 
 @asynccontextmanager
 async def lifespan():
+    assert not os.path.exists("database-is-down")
     yield asyncio.get_running_loop()
     note("left")
 
@@ -83,6 +84,13 @@ def test_replacement_process_keeps_the_changes_of_an_operator(app, queue, start)
     for number in range(2):  # each call is two jobs, so a replacement runs the second call
         assert queue.wait(queue.put(tube, json={"number": number}), 60).json == 2 * number
     assert queue.policy(tube).policy.max_attempts == 7
+
+
+@pytest.mark.extended
+def test_version_that_cannot_start_changes_no_policy(app, queue, start, tmp_path):
+    (tmp_path / "database-is-down").touch()
+    start("shop:app").read_until("the lifespan has failed to start")
+    assert not [found for found in queue.policies() if found.tube.startswith(f"{app.name}.")]
 
 
 @pytest.mark.extended

@@ -188,15 +188,16 @@ def _run(
 
     for application in applications:
         application.url = options.url  # the puts of its tasks must reach the same cluster
-    # A replacement would undo the changes that a newer worker or an operator has made.
-    if applications and not heartbeat.is_replacement:
-        _prepare_cluster(applications, options, heartbeat)
     if argv:
         functions = dict.fromkeys(options.tubes, CommandRunner(argv))
     functions = {tube: functions[tube] for tube in options.tubes}
     with closing(asyncio.Runner()) as runner:
         loop = runner.get_loop() if any(map(is_async, functions.values())) else None
         with _open_lifespans(runner, lifespan, applications) as lifespans:
+            # A version that cannot start must change nothing, and a replacement would undo the
+            # changes that a newer worker or an operator has made.
+            if applications and not heartbeat.is_replacement:
+                _prepare_cluster(applications, options, heartbeat)
             loop = runner.get_loop() if lifespans.needs_loop else loop
             if child is not None:
                 child.functions_loaded(min_processes=len(parts))
