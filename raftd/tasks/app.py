@@ -119,12 +119,21 @@ class App(WorkerApplication, Generic[State]):
                 state = await stack.enter_async_context(manager)
             else:
                 state = stack.enter_context(manager)
-            with self.using_state(cast(State, state)):
+            with self._set_state(cast(State, state)):
                 yield
 
     @contextmanager
     def using_state(self, state: State) -> Iterator[None]:
-        """Set `state` during a block, without entering the lifespan. A test can pass a fake."""
+        """Replace the lifespan with a fake `state` during a block, also in `run_tasks`."""
+        former, self._lifespan = self._lifespan, lambda: nullcontext(state)
+        try:
+            with self._set_state(state):
+                yield
+        finally:
+            self._lifespan = former
+
+    @contextmanager
+    def _set_state(self, state: State) -> Iterator[None]:
         self._states.append(state)
         try:
             yield
@@ -146,7 +155,7 @@ class App(WorkerApplication, Generic[State]):
             log.warning("%s, or call app.apply() as a user with the role tasks", error)
 
     def enter_lifespan(self, lifespans: Lifespans) -> None:
-        lifespans.enter_context(self.using_state(lifespans.enter(self._lifespan)))
+        lifespans.enter_context(self._set_state(lifespans.enter(self._lifespan)))
 
 
 def _check_name(name: str) -> str:

@@ -127,12 +127,12 @@ async def run_async_tasks(
 @contextmanager
 def _connect(app: App[Any], url: str) -> Iterator[None]:
     """Apply the declarations of `app`, and send the puts of its tasks to `url` too."""
-    former, app.url = app.url, url
+    app.test_url = url
     try:
         app.apply()
         yield
     finally:
-        app.url = former
+        vars(app).pop("test_url", None)
 
 
 def _reject_running_loop(alternative: str) -> None:

@@ -22,7 +22,10 @@ def _raftd_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScratchNod
 
 @pytest.fixture
 def raftd_url(_raftd_node: ScratchNode, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Return the URL of an empty raftd node, and set $RAFTD_URL to it during the test."""
+    """Return the URL of an empty raftd node. During the test, $RAFTD_URL and each `App` use it."""
+    from raftd.work.startup.application import WorkerApplication
+
+    monkeypatch.setattr(WorkerApplication, "test_url", _raftd_node.url)
     monkeypatch.setenv("RAFTD_URL", _raftd_node.url)
     monkeypatch.delenv("RAFTD_TOKEN", raising=False)  # it belongs to another cluster
     _raftd_node.reset()

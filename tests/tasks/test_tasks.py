@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import multiprocessing
 import pickle
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 
@@ -170,6 +170,19 @@ def test_lifespan_surrounds_each_run(app):
         check.put_sync()
         run(app.url, app)
     assert events == [True, "left"] * 2
+
+
+def test_fake_state_replaces_the_lifespan_of_a_run(app):
+    app = App(app.name, lifespan=lambda: nullcontext("real"), url=app.url)
+    read = app.task(name="read")(lambda: app.state)
+    for run in run_tasks, lambda *arguments: asyncio.run(run_async_tasks(*arguments)):
+        job = read.put_sync()
+        with app.using_state("fake"):
+            run(app.url, app)
+        assert job.result_sync() == "fake"
+    job = read.put_sync()
+    run_tasks(app.url, app)
+    assert job.result_sync() == "real"
 
 
 @pytest.mark.extended

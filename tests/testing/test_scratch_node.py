@@ -80,6 +80,13 @@ def test_node_is_empty(raftd_url, number):
         queue.put("mail", "a")
         assert queue.stats("mail").ready == 1
 
+def test_application_with_its_own_url(raftd_url):
+    from raftd.client import Client
+    from raftd.tasks import App
+    App("shop", url="raftd://127.0.0.1:1").task(name="mail")(lambda: None).put_sync()
+    with Client() as queue:
+        assert queue.stats("shop.mail").ready == 1
+
 def test_killed(raftd_url):
     open("url", "w").write(raftd_url)
     os.kill(os.getpid(), signal.SIGKILL)
@@ -102,7 +109,7 @@ def run_pytest(directory, *arguments):
 def test_fixture_works_with_xdist(tmp_path):
     result = run_pytest(tmp_path, "-p", "xdist.plugin", "-n2", "-Werror", "-k", "not test_killed")
     assert result.returncode == 0, result.stdout
-    assert "5 passed" in result.stdout
+    assert "6 passed" in result.stdout
 
 
 @pytest.mark.load

@@ -12,8 +12,18 @@ from raftd.work.startup.lifespans import Lifespans
 class WorkerApplication(ABC):
     """A set of tubes with their handlers, and the steps that precede the first job."""
 
-    #: The URL of the cluster, or None for $RAFTD_URL. The worker's --url replaces it.
-    url: str | None
+    #: Replaces `url` in a test. The fixture `raftd_url` sets it for all applications.
+    test_url: str | None = None
+    _url: str | None
+
+    @property
+    def url(self) -> str | None:
+        """The URL of the cluster, or None for $RAFTD_URL. The worker's --url replaces it."""
+        return self.test_url or self._url
+
+    @url.setter
+    def url(self, url: str | None) -> None:
+        self._url = url
 
     @abstractmethod
     def list_handlers(self) -> dict[str, JobFunction]:
