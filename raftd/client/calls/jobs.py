@@ -208,7 +208,7 @@ def wait(job: int, timeout: Duration | None) -> Call[JobResult]:
     def convert(reply: w.Waited) -> JobResult:
         assert reply.outcome != "pending"  # the core repeats the request
         if reply.outcome == "unknown":
-            raise NotFound(f"job {job} does not exist, or ended too long ago")
+            raise NotFound(f"job {job} does not exist, has ended too long ago, or may not be read")
         body = reply.result or b""
         return JobResult(job, reply.tube, reply.attempts, 0.0, body, reply.outcome, reply.error)
 

@@ -169,7 +169,9 @@ def _reject_put(put: operations.Put, reply: object) -> None:
         case r.TubeFull():
             raise TubeFull(f"tube {name} is full (policy limit reached); no job was put")
         case r.KeyReused():
-            raise KeyReused(f"idempotency key {put.key!r} was already used for different jobs")
+            raise KeyReused(
+                f"idempotency key {put.key!r} was already used for different jobs, in any tube"
+            )
 
 
 def check_unique(
