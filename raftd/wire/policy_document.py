@@ -89,7 +89,7 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
         Meta(
             ge=1,
             le=_MAX_BURST,
-            description="Maximum number of reservations in a burst after an idle period.",
+            description="Maximum number of reservations at once. A high rate needs more than 1.",
         ),
     ] = 1
     concurrency: (
