@@ -14,6 +14,7 @@ from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.concurrency import prefork
 from celery.concurrency.base import BasePool
 from celery.exceptions import (
+    Reject,
     SoftTimeLimitExceeded,
     TaskRevokedError,
     TimeLimitExceeded,
@@ -114,6 +115,9 @@ class JobRequest(Request):
             self.raftd.verdict = judge_lost_task(self.raftd.job, error)
         try:
             self.raftd.report_failure(self, error, str(exc_info.traceback))
+            # The backend may have failed after the retry was sent. A kept job would duplicate it.
+            if self.raftd.retry_id and not isinstance(error, Reject):
+                self.acknowledge()
             super().on_failure(exc_info, *arguments, **options)
         except Exception:  # Celery raises a MemoryError again
             self.reject(requeue=True)

@@ -335,6 +335,21 @@ def test_task_that_has_run_is_not_repeated_if_another_backend_loses_its_result(s
     assert not request.message.channel.finish.called
 
 
+def test_task_whose_retry_is_stored_is_not_buried_if_another_backend_is_down():
+    def run():
+        current_attempt.get().retry_id = 9
+        raise celery.exceptions.Retry
+
+    backend = create_broken_backend("RETRY", "FAILURE")
+    request = receive(run, backend=backend, acks_on_failure_or_timeout=False)
+    with suppress(LookupError):  # the worker tries to store the failure again
+        run_in_pool(request)
+    channel = request.message.channel
+    channel.basic_ack.assert_called_once()
+    assert not channel.finish.called
+    assert not channel.basic_reject.called
+
+
 def test_task_with_invalid_arguments_is_buried():
     def run():
         pytest.fail("the task has run")
