@@ -235,3 +235,8 @@ def test_report_shows_a_url_with_several_ports():
     assert maybe_sanitize_url("redis://:secret@host/0") == "redis://:**@host/0"
     configure(app := create_app(), url)
     assert f"results:{url}" in app.bugreport()
+
+
+def test_printed_settings_keep_the_default_queue_wherever_it_is_listed():
+    settings = describe_settings("celery", "shop", ["mail", "celery"])
+    assert settings.endswith('task_default_queue = "celery"')

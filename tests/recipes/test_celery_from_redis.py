@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import textwrap
 
@@ -59,6 +60,22 @@ def test_user_with_the_role_moves_its_waiting_tasks(site, terminal, queue, redis
         assert "distant-task" in user.run("celery -A shop inspect scheduled --timeout 5")
         user.follow(REFERENCE, "raftd jobs QUEUE", {"QUEUE": "celery", "TASK_ID": "distant-task"})
         assert not list(queue.find("celery", state="delayed"))
+
+
+def test_delayed_task_moves_back(site, terminal, queue, redis_url):
+    settings = "import celery, raftd.celery\nraftd.celery.configure(app := celery.Celery())\n"
+    terminal.write("shop.py", settings + TASK)
+    terminal.run(f"python -c '{SENDER}'")
+    terminal.follow(REFERENCE, "raftd kick QUEUE --delayed", {"QUEUE": "celery"})
+    migrate = re.search(r"(?m)^celery migrate .*", read_page(REFERENCE))[0]
+    terminal.run(fill_in(migrate, {'redis://old "$RAFTD_URL"': f'"$RAFTD_URL" {redis_url}'}))
+    assert not list(queue.find("celery", state="delayed"))
+    messages = map(
+        json.loads, terminal.run(f"redis-cli -u {redis_url} lrange celery 0 -1").splitlines()
+    )
+    assert [each["headers"]["id"] for each in messages if each["headers"]["eta"]] == [
+        "distant-task"
+    ]
 
 
 def test_worker_that_stays_on_redis_names_the_variable(terminal, redis_url):

@@ -125,9 +125,10 @@ def _overlaps(first: str, second: str) -> bool:
 def describe_settings(role: str, user: str, tubes: Sequence[str]) -> str:
     """Return the Python code that configures the role's framework, or "" if it has none.
 
-    The queue is a name that matches the first pattern.
+    The queue is a name that matches the first pattern, or Celery's default if that is listed.
     """
-    prefix, star, suffix = tubes[0].partition("*")
+    pattern = "celery" if role == "celery" and "celery" in tubes else tubes[0]
+    prefix, star, suffix = pattern.partition("*")
     is_name = not star or (prefix[-1:].isalnum() and not suffix)
     queue = prefix if is_name else f"{prefix}{user}{suffix}"
     settings = _SETTINGS.get(role, "").format(user=user, queue=queue)
