@@ -491,7 +491,6 @@ class Store:
         entries, self._entries = self._entries, []
         waiting, self._waiting = self._waiting, []
         self._is_identity_changed = False
-        began_s = self._clock.seconds()
         size_bytes = total_bytes(entries)
         self._unmeasured_bytes += size_bytes
         should_measure = (
@@ -507,7 +506,11 @@ class Store:
             else None
         )
 
+        took_s = 0.0
+
         def write_all() -> None:
+            nonlocal took_s  # measured here, or a busy reactor would look like a slow disk
+            began_s = self._clock.seconds()
             # Write the vote first: an entry must not be durable before its term is.
             if is_identity_changed:
                 self._vote.write(identity)
@@ -517,12 +520,13 @@ class Store:
                 self._vote.write(next_identity)  # from now on, a missing segment is data loss
             if should_measure:
                 self._update_free_bytes()
+            took_s = self._clock.seconds() - began_s
 
         def written() -> None:
             if next_identity is not None:
                 self.identity = replace(self.identity, segment=next_identity.segment)
             if write is not None:
-                self._batch_written(began_s)
+                self._batch_written(took_s)
             for callback in waiting:
                 callback()
 
@@ -572,11 +576,11 @@ class Store:
 
     # -- proofs of durability -----------------------------------------------------------------
 
-    def _batch_written(self, began_s: float) -> None:
+    def _batch_written(self, took_s: float) -> None:
         self.batches_written += 1
         self._is_last_batch_sealed = False
         self._last_batch_s = self._clock.seconds()
-        self.write_s.observe(self._last_batch_s - began_s)
+        self.write_s.observe(took_s)
         if self._seal_call is None and not self._is_closed:
             self._seal_call = self._clock.callLater(SEAL_IDLE_MS / 1000, self._seal_if_idle)
         if self._record_call is None and not self._is_closed:

@@ -857,6 +857,19 @@ def test_data_that_arrives_during_a_write_is_written_together():
     assert machine.disk.syncs - syncs == 5
 
 
+def test_time_of_a_write_excludes_the_wait_for_a_busy_reactor():
+    machine = Machine()
+    machine.start()
+    machine.worker.hold = True
+    machine.write([entry(1)])
+    write, report = machine.worker.jobs.popleft()
+    machine.disk.fault = lambda _: machine.clock.advance(0.001)
+    write()
+    machine.clock.advance(5)
+    report(None)
+    assert 0 < machine.store.write_s.sum < 0.1
+
+
 @pytest.mark.parametrize("operation", ["write", "sync"])
 def test_r17_failed_write_or_fsync_is_reported_once_and_not_repeated(operation):
     machine = Machine()
