@@ -59,6 +59,18 @@ def add_users(cluster: SimCluster, readable: str) -> None:
     run(cluster, c.ChangeAccess(0, changes))
 
 
+def test_node_that_replays_its_log_reports_no_symptoms_of_the_past(monkeypatch):
+    cluster, page = open_page()
+    fill(cluster, mail=5)
+    assert list_concerns(page) == ["tube mail full"]
+    log = page.node.raft.log
+    monkeypatch.setattr(log, "commit_index", log.applied_index + 5_000)
+    concerns = run_at_once(page.attention.export(MAX_CONCERNS))
+    assert [(each.subject, each.symptoms[0].kind) for each in concerns] == [
+        ("node", "node-lagging")
+    ]
+
+
 def test_members_that_cause_rejections_are_concerns():
     cluster, page = open_page()
     for disk in cluster.disks.values():

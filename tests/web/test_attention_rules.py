@@ -355,6 +355,11 @@ def test_schedule_is_reported_after_a_minute_without_its_job():
         ({"free_bytes": 150 << 20}, ["warning: Disk space is low: 150 MiB are free."]),
         ({"is_low_on_disk": True}, ["critical: Disk space is low: 1,024 MiB are free."]),
         ({"is_lagging": True}, ["critical: The node cannot keep up with the cluster."]),
+        ({"commit_index": 50}, []),
+        (
+            {"commit_index": 5_000},
+            ["warning: The node is replaying its log: 5,000 entries remain."],
+        ),
         ({"slow_write_s": 0.02}, []),
         ({"slow_write_s": 0.3}, ["warning: The disk is slow: writes take up to 300 ms."]),
     ],

@@ -28,7 +28,7 @@ from raftd.client.url import DEFAULT_PORT, HostPort
 from raftd.common.addresses import format_address
 from raftd.common.reporting import printable
 from raftd.errors import CommandRefused, LoginFailed, RaftdError
-from raftd.limits import MAX_CLOCK_SKEW_MS
+from raftd.limits import MAX_CLOCK_SKEW_MS, MAX_UNAPPLIED_ENTRIES
 from raftd.raft.membership import format_nodes
 from raftd.schema.levels import MEMORY_LIMIT_LEVEL
 from raftd.wire import client as w
@@ -380,6 +380,8 @@ def _node_warnings(status: DetailedStatus) -> Iterator[str]:
             f"{node} is not ready: it cannot keep up with the cluster, and sends its clients to "
             "other nodes. Check its disk, network and processor"
         )
+    if status.commit_index - status.applied_index > MAX_UNAPPLIED_ENTRIES:
+        yield f"{node} is replaying its log, so its numbers of jobs are outdated"
     if status.is_disk_full:
         has_jobs = any(status.jobs) or status.blocked_jobs
         yield (

@@ -23,6 +23,7 @@ from raftd.jobs.capacity.memory_estimate import estimate_uncounted_bytes
 from raftd.jobs.containers import timers
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.tube import Tube
+from raftd.limits import MAX_UNAPPLIED_ENTRIES
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
 from raftd.schema.tube_purposes import is_internal
@@ -192,7 +193,7 @@ class Attention:
         return sorted(ranks), True
 
     def _examine(self, name: str, now_ms: int, with_memory: bool = True) -> list[Symptom]:
-        if is_internal(name):
+        if is_internal(name) or self._is_replaying:
             return []
         machine, history = self._node.machine, self._node.history
         tube = machine.tubes.get(name) or Tube(name)
@@ -201,6 +202,12 @@ class Attention:
         running = self._get_running(name)
         found = TubeExamination(machine, history, tube, now_ms, free_bytes, running).find_symptoms()
         return _sort_by_harm(found)
+
+    @property
+    def _is_replaying(self) -> bool:
+        """Whether the queue is in a past state, whose symptoms would mislead."""
+        log = self._node.raft.log
+        return log.commit_index - log.applied_index > MAX_UNAPPLIED_ENTRIES
 
     def _get_running(self, tube: str) -> Job | None:
         token, id = self._running.get(tube, (0, 0))
@@ -325,6 +332,8 @@ class Attention:
                 yield Concern("node", str(node), _sort_by_harm(symptoms))
 
     def _find_schedules(self, readable: Container[str]) -> Iterator[Concern]:
+        if self._is_replaying:
+            return
         now_s, wall_s = self._clock.seconds(), self._wall_s()
         for name, schedule in self._node.machine.schedules.by_name.items():
             counts = self._schedules.get(name)

@@ -19,6 +19,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job, JobState
 from raftd.jobs.model.tube import Tube
 from raftd.jobs.state import SkipCause
+from raftd.limits import MAX_UNAPPLIED_ENTRIES
 from raftd.node.monitoring.history import NodeHistory
 from raftd.node.monitoring.overload import Overload
 from raftd.schema.figures import Figures
@@ -384,6 +385,10 @@ def check_node(
         text = "The node cannot keep up with the cluster."
         detail = "It sends its clients to other nodes. Check its disk, network and processor."
         found.append(Symptom("node-lagging", Harm.IMMINENT, text, detail))
+    elif (unapplied := status.commit_index - status.applied_index) > MAX_UNAPPLIED_ENTRIES:
+        text = f"The node is replaying its log: {unapplied:,} entries remain."
+        detail = "Until then, its numbers of jobs are outdated, and it examines no tubes."
+        found.append(Symptom("node-lagging", Harm.DELAYED, text, detail))
     elif status.slow_write_s > SLOW_WRITE_S:
         text = f"The disk is slow: writes take up to {format_seconds(status.slow_write_s)}."
         detail = "If another node fails, every put waits for this disk."

@@ -104,6 +104,12 @@ def test_lagging_node_is_reported():
     assert "cannot keep up" in render_table(lagging)
 
 
+def test_node_that_replays_its_log_is_reported():
+    replaying = msgspec.structs.replace(STATUS, commit_index=58_000, applied_index=4_000)
+    assert "replaying its log" in render_table(status._with_failures(replaying, None))
+    assert "replaying" not in render_table(status._with_failures(STATUS, None))
+
+
 def test_diverged_and_disputed_states_are_reported():
     diverged = status._with_failures(STATUS, SnapshotFailures(0, 0, is_diverged=True))
     assert "is being rebuilt" in render_table(diverged)
