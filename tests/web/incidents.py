@@ -68,7 +68,11 @@ class Scene(Queue):
         return SimpleNamespace(
             machine=self.machine,
             history=self.history,
-            raft=SimpleNamespace(clock_ms=lambda: None, leader=1),
+            raft=SimpleNamespace(
+                clock_ms=lambda: None,
+                leader=1,
+                log=SimpleNamespace(commit_index=0, applied_index=0),
+            ),
             statuses=SimpleNamespace(get_local_status=None),
         )
 
