@@ -70,7 +70,12 @@ def _missing_directory_fsync(original: Any) -> Any:
     return lambda self, path: None if path.endswith("/log") else original(self, path)
 
 
-@mutant("fsync error ignored", MemoryFile, "sync", seed=12)
+@mutant(
+    "fsync error ignored",
+    MemoryFile,
+    "sync",
+    focus=Focus({"client put": 200, "failing disk": 8, "power loss everywhere": 3}),
+)
 def _fsync_error_ignored(original: Any) -> Any:
     def sync(self: MemoryFile) -> None:
         try:
