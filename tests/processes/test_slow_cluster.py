@@ -21,9 +21,11 @@ LINK_BYTES_PER_S = 1_250_000  # 10 Mbit/s
 JOB_BYTES = 1_000_000
 
 #: Code that Python runs first in each node. Syncs take 400 ms while the file `slow` exists.
+#: Until then, they take 1 ms: a node writes to a faster disk in its reactor, which the first slow
+#: write would block for longer than an election timeout (`docs/decisions.md`).
 SLOW_DISK = """
 import os, time
-os.fsync = os.fdatasync = lambda _: time.sleep(0.4 * os.path.exists("slow"))
+os.fsync = os.fdatasync = lambda _: time.sleep(0.4 if os.path.exists("slow") else 0.001)
 """
 
 
@@ -73,9 +75,10 @@ class SlowLinkCluster(ProcessCluster):
 
 class SlowDiskCluster(ProcessCluster):
     def start(self, node):
-        (self.directory / "site").mkdir(exist_ok=True)
-        (self.directory / "site" / "sitecustomize.py").write_text(SLOW_DISK)
-        paths = os.pathsep.join([str(self.directory / "site"), os.environ["PYTHONPATH"]])
+        # If the nodes shared this file, one could read it while it is rewritten for the next.
+        (site := self.directory / f"site-{node}").mkdir()
+        (site / "sitecustomize.py").write_text(SLOW_DISK)
+        paths = os.pathsep.join([str(site), os.environ["PYTHONPATH"]])
         log = self.directory / f"{node}.log"
         environment = {**os.environ, "PYTHONPATH": paths}
         self.running[node] = LocalNode(self.config, node, log, env=environment)

@@ -37,7 +37,8 @@ class HangingCluster(ProcessCluster):
     """A cluster in which the disk of a node can hang."""
 
     def start(self, node: int) -> None:
-        (self.directory / "sitecustomize.py").write_text(HANG)
+        if not (module := self.directory / "sitecustomize.py").exists():
+            module.write_text(HANG)  # only once, because another node may be reading it
         environment = {
             **os.environ,
             "PYTHONPATH": os.pathsep.join([str(self.directory), os.environ["PYTHONPATH"]]),
