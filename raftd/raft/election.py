@@ -9,8 +9,8 @@ voters have not voted for the candidate, so at least one vote for the candidate 
 that has the entry.
 
 **Slow disks.** Storing a vote can take many election timeouts. No timeout estimates that time, so
-none remains long when the disks recover. Instead, a node that is storing a vote neither starts nor
-supports another election, and a candidate counts votes until the next term begins (R39).
+none remains long when the disks recover. Instead, a node that is storing a term or a vote neither
+starts nor supports another election, and a candidate counts votes until the next term begins (R39).
 """
 
 from __future__ import annotations
@@ -280,8 +280,12 @@ class Election:
 
     @property
     def is_storing_vote(self) -> bool:
-        """Whether the election of the current term is waiting for this node's disk."""
-        return self._raft.voted_for != 0 and not self._raft.writes.is_hard_state_durable
+        """Whether the election of the current term may be waiting for this node's disk.
+
+        A term without a vote counts too. Its candidate asks for votes only after a write of its
+        own, and nodes whose timeouts expired meanwhile would all campaign at the same moment.
+        """
+        return not self._raft.writes.is_hard_state_durable
 
     def pre_vote_received(self, sender: int, message: PreVote) -> None:
         raft = self._raft

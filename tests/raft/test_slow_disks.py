@@ -58,6 +58,21 @@ def test_r39_voter_waits_for_its_vote_and_for_another_timeout():
     assert sent(peer, PreVoteReply) == [PreVoteReply(2, True)]
 
 
+def test_r39_node_that_learns_a_term_waits_for_its_write_and_for_another_timeout():
+    peer = create_peer()
+    peer.stalled = True
+    peer.raft.step(2, PreVoteReply(1, False))
+    peer.pump()
+    for _ in range(4 * T):
+        peer.raft.tick()
+    peer.raft.step(3, PreVote(2, 0, 0))
+    assert peer.pump() == []
+    peer.stalled = False
+    peer.pump()
+    peer.raft.tick(T // 2)
+    assert (peer.raft.role, peer.raft.term) == (Role.FOLLOWER, 1)
+
+
 def test_r39_candidate_counts_a_vote_during_its_next_pre_vote():
     peer = create_peer()
     peer.raft.election.campaign("requested by the test")
