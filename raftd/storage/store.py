@@ -599,7 +599,7 @@ class Store:
         """
         self._seal_call = None
         remaining_s = self._last_batch_s + SEAL_IDLE_MS / 1000 - self._clock.seconds()
-        if self._is_busy or remaining_s > 0:
+        if self._is_busy or self._waiting or remaining_s > 0:
             self._seal_call = self._clock.callLater(
                 max(remaining_s, SEAL_IDLE_MS / 1000), self._seal_if_idle
             )

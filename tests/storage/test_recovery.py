@@ -568,6 +568,19 @@ def test_only_writes_that_need_the_vote_file_wait_for_the_record_of_the_end():
     assert VoteFile(machine.disk, DATA).read().log_end.index == 1
 
 
+def test_seal_does_not_overtake_a_vote():
+    machine = Machine()
+    machine.start()
+    machine.write([entry(1)])
+    machine.recorder.hold = machine.worker.hold = True
+    machine.store.record()
+    voted = machine.write(state=HardState(2, 1))
+    machine.clock.advance(0.05)
+    machine.recorder.step()
+    machine.worker.step()
+    assert voted
+
+
 def test_end_of_the_log_is_recorded_only_once_it_is_durable():
     machine = Machine()
     machine.start()
