@@ -52,7 +52,7 @@ def _copy_not_kept(original: Any) -> Any:
     return lambda fs, directory, identity, paths: directory
 
 
-@mutant("rebuild discards the log", Raft, "installed", focus=_ALTERED, seed=14)
+@mutant("rebuild discards the log", Raft, "installed", focus=_ALTERED)
 def _log_discarded(original: Any) -> Any:
     def installed(self: Raft, snapshot: Any, *arguments: Any) -> None:
         self.has_last_entry = lambda snapshot: False  # type: ignore[method-assign]

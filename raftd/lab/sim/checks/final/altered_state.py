@@ -50,11 +50,15 @@ def check_altered_state(sim: Simulation, nodes: list[int]) -> None:
     # With a short log, any load can make a follower install a snapshot, and then it does not count.
     has_long_log = "segment_bytes" not in sim.options.limits
     client = sim.connect_client(others[0], 4) if has_long_log else None
+
+    def keep_putting() -> None:
+        if client is not None and not client.pending:
+            client.put()
+
     for _ in range(timeout_ms // _PUT_INTERVAL_MS):
         if process.node.is_diverged:
             break
-        if client is not None and not client.pending:
-            client.put()
+        keep_putting()
         if not is_in_summary:
             _keep_scrubbing(sim.running[others[0]])
         sim.run_for(_PUT_INTERVAL_MS)
@@ -67,6 +71,7 @@ def check_altered_state(sim: Simulation, nodes: list[int]) -> None:
         sim.start_later(leader, random.randrange(2_000))
 
     def is_rebuilt() -> bool:
+        keep_putting()  # the node then has acknowledged entries that follow the leader's snapshot
         if (current := sim.running.get(node)) is None or current.node.is_diverged:
             return False
         if sim.checks.processes[current].is_altered:  # it has crashed before recording the verdict
