@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from math import inf
+from typing import Any
 
 from raftd.client.core.leader_search import LeaderSearch
 from raftd.client.core.node_choice import Target
@@ -17,6 +18,7 @@ from raftd.lab.sim.simulation import Simulation
 from raftd.node.monitoring.members import describe_members
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.wire import client as w
 
 _HOST = "node"
 #: The time for which a search waits for a node that does not reply, as in `client/drivers`.
@@ -60,6 +62,13 @@ class ChoosingClient(SimSession):
     def connection_lost(self) -> None:
         self.departures += self.core.is_attached
         super().connection_lost()
+
+    def reply_received(self, connection: Any, answer: w.Answer | w.AttachedHello) -> None:
+        departures = self.departures
+        super().reply_received(connection, answer)
+        # A hello that timed out during an election can be applied after the client's next hello.
+        if isinstance(answer, w.Answer) and isinstance(answer.reply, r.TakenOver):
+            self.departures = departures
 
     def _search(self, search: LeaderSearch, first: int = 0) -> None:
         for position, target in enumerate(search.targets[first:], first):
