@@ -80,7 +80,8 @@ def test_kick_runs_all_tasks_that_an_older_taskiq_worker_did_not_know(terminal, 
     kill_group(older)
     save_application(terminal, "taskiq", RECORD)
     start_worker(terminal, "taskiq")
-    terminal.follow("reference/framework-behavior", "raftd kick QUEUE", {"QUEUE": "taskiq"})
+    page = "reference/framework-behavior"
+    terminal.follow(page, "raftd kick QUEUE --buried", {"QUEUE": "taskiq"})
     wait_until_done(terminal, queue, "taskiq", "a", "b", "c")
 
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from raftd.testing.local_cluster import wait_for
-from tests.recipes.guide_reader import WAIT_S, find_command, find_file, has_text
+from tests.recipes.guide_reader import WAIT_S, find_command, has_text
 from tests.recipes.guide_reader import queue as queue
 from tests.recipes.guide_reader import site as site
 from tests.recipes.guide_reader import terminal as terminal
@@ -193,22 +193,6 @@ def test_job_of_a_stuck_worker_runs_elsewhere(terminal, queue, max_attempts):
         terminal.follow("monitoring", "raftd replay", {"JOB": id})
     with queue.reserve("exports", timeout=0) as job:
         assert job.id == id
-
-
-@pytest.mark.parametrize(
-    "line", ["with Client() as queue:", "        with db:"], ids=["put", "row"]
-)
-def test_outbox_puts_one_job_although_the_relay_crashes(terminal, queue, line):
-    indentation = line.removesuffix(line.lstrip())
-    terminal.save("workflows", "outbox.py", {line: f"{indentation}{CRASH}\n{line}"})
-    terminal.run("python outbox.py", status=9)
-    assert len(list(queue.find("receipts"))) == (1 if indentation else 0)
-    (insert,) = (row for row in find_file("workflows", "outbox.py").splitlines() if "INSERT" in row)
-    terminal.save("workflows", "outbox.py", {insert: "    pass"})  # only the relay
-    output = terminal.run("python outbox.py")
-    (job,) = queue.find("receipts")
-    assert (output, job.body) == (f"put job {job.id}\n", b"order 7")
-    assert terminal.run("python outbox.py") == ""
 
 
 @pytest.mark.parametrize(("order", "downloads"), [("{crash}; {step}", 1), ("{step}; {crash}", 0)])

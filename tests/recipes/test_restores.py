@@ -192,7 +192,7 @@ def test_upgrade_continues_after_a_failed_start_and_is_undone_with_the_backup(ol
     cluster.start(1)
     cluster.wait_for_log(1, f"uses level {FEATURE_LEVEL}")
     cluster.kill(1, 2, 3)
-    quote("upgrades downgrade", "with the old `raftd` command, and lose the changes since the")
+    quote("upgrades downgrade", "with the old `raftd` command, and lose the later changes")
     cluster.move_aside(1, 2, 3)
     cluster.start_new_cluster(cluster.run_old("raftd restore before-upgrade.raftd --node 1"))
     cluster.jobs = saved
@@ -207,7 +207,7 @@ def test_level_rises_without_the_offline_member_and_its_replacement_must_be_upgr
     cluster.lose_disks(3)
     cluster.check_jobs()
     assert cluster.read_levels() == {cluster.level}
-    quote("upgrades check", "any permanently offline members")
+    quote("upgrades check", "An offline member prevents this until you")
     cluster.run(quote("members remove", "raftd member remove") + " 3")
     wait_for(lambda: cluster.read_levels() == {FEATURE_LEVEL}, TIMEOUT_S)
 

@@ -37,6 +37,15 @@ queue.put("shop.build_report", { json: { days: 2 } })
   .then((id) => queue.wait(id, { timeoutMs: 60_000 }))
   .then((result) => console.log(result.text));
 """
+RELAY = """
+import asyncio, os, asyncpg
+
+async def relay():
+    async with asyncpg.create_pool(os.environ["DATABASE_URL"]) as pool, AsyncClient() as queue:
+        await Outbox(pool, queue).send_all()
+
+asyncio.run(relay())
+"""
 
 
 class Shop:
@@ -159,6 +168,20 @@ def test_exactly_the_committed_orders_run_through_failures(shop):
     shop.queue.cancel(report)
     assert shop.queue.schedule("shop.delete_old_orders").schedule.zone == "Europe/Berlin"
     kill(worker)
+
+
+@pytest.mark.parametrize(("step", "jobs"), [("self.queue.put", 0), ("self.pool.execute", 1)])
+def test_outbox_puts_one_job_although_the_relay_crashes(shop, step, jobs):
+    tube, relay = f"shop.relayed{jobs}", shop.directory / "relay.py"
+    source = (shop.directory / "outbox.py").read_text() + RELAY
+    shop.query("INSERT INTO outbox VALUES ($1, $2, 'order 7')", uuid4(), tube)
+    relay.write_text(source.replace(f"await {step}", f"os._exit(9); await {step}"))
+    assert shop.start("python relay.py").wait(60) == 9
+    assert len(list(shop.queue.find(tube))) == jobs
+    relay.write_text(source)
+    assert shop.start("python relay.py").wait(60) == 0
+    assert [job.body for job in shop.queue.find(tube)] == [b"order 7"]
+    assert shop.query("SELECT key FROM outbox") == []
 
 
 def test_wrong_database_stops_the_worker(shop):
