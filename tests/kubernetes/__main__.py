@@ -28,6 +28,9 @@ OTHERS = {
 SOAK_INTERVAL_S = 240
 #: The most that the nodes may grow from the first to the last quarter of a soak test.
 MAX_GROWTH = 1.1
+#: A new process fills its bounded buffers, mostly with recent job events. At this load that takes
+#: 40 minutes, so the size of the largest node depends on when an event has last restarted it.
+BUFFER_MIB = 25
 #: A node grows with its log until it takes a snapshot, which this load would cause only hourly.
 SOAK_SETTINGS = {"snapshot_log_bytes": 1 << 20}
 
@@ -59,13 +62,18 @@ def soak(release, minutes, random):
         pending = pending or random.sample(list(EVENTS), len(EVENTS))
         cause(release, pending.pop(), has_limit=False)
         time.sleep(max(0, min(start_s + SOAK_INTERVAL_S, end_s) - time.monotonic()))
-        sizes.append(max(release.measure_memory()))
-        print(f"the largest node has {sizes[-1]} MiB", flush=True)
+        sizes.append(release.measure_memory())
+        print(f"the nodes have {sizes[-1]} MiB", flush=True)
     release.ledger.check()
+    check_growth(sizes)
+
+
+def check_growth(sizes):
+    """Each quarter restarts a node. That node shows what the replicated state has accumulated."""
     quarter = max(1, len(sizes) // 4)
-    first, last = median(sizes[:quarter]), median(sizes[-quarter:])
-    print(f"{len(sizes)} events; {first} MiB in the first quarter, and {last} in the last")
-    assert last <= MAX_GROWTH * first
+    first, last = sizes[:quarter], sizes[-quarter:]
+    assert min(map(min, last)) <= MAX_GROWTH * min(map(min, first))
+    assert median(map(max, last)) <= MAX_GROWTH * median(map(max, first)) + BUFFER_MIB
 
 
 @click.command

@@ -20,7 +20,7 @@ from raftd.jobs.state import MeasurementListener, ignore_job_event
 from raftd.node.monitoring.job_observer import JobObserver
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
 
-#: Number of job events that each node keeps (up to 12 MB).
+#: Number of job events that each node keeps (about 18 MB with single puts).
 RECENT_EVENTS = 65_536
 
 EventId = tuple[int, int]
