@@ -69,7 +69,7 @@ def soak(release, minutes, random):
 
 
 def check_growth(sizes):
-    """Each quarter restarts a node. That node shows what the replicated state has accumulated."""
+    """Compare the first and last quarters. The smallest node is one that has just restarted."""
     quarter = max(1, len(sizes) // 4)
     first, last = sizes[:quarter], sizes[-quarter:]
     assert min(map(min, last)) <= MAX_GROWTH * min(map(min, first))
