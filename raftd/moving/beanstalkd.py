@@ -25,13 +25,23 @@ class Beanstalkd:
 
     def __init__(self, address: HostPort, timeout_s: float) -> None:
         self.address = format_address(*address)
+        self._host_port = address
+        self._timeout_s = timeout_s
+        self._connect()
+
+    def _connect(self) -> None:
         self._parser = ReplyParser()
         self._watched = "default"
         try:
-            self._socket = open_connection(address, timeout_s, None)
+            self._socket = open_connection(self._host_port, self._timeout_s, None)
         except (OSError, ValueError) as error:
             raise self._to_error(describe_connection_error(error)) from None
-        self._socket.settimeout(timeout_s)
+        self._socket.settimeout(self._timeout_s)
+
+    def reconnect(self) -> None:
+        """Replace the connection. After an interrupted method, its next replies are stale."""
+        self.close()
+        self._connect()
 
     def close(self) -> None:
         """Close the connection, which releases its reserved jobs."""

@@ -139,6 +139,7 @@ class BeanstalkdImport:
             self._move_all(follows)
         except SystemExit:
             with suppress(RaftdError):
+                self._source.reconnect()  # the signal may have interrupted a request
                 self._remove_checkpoint()
             raise
         self._remove_checkpoint()

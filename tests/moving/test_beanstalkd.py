@@ -319,6 +319,21 @@ def test_following_ends_with_a_signal_or_the_loss_of_the_source(raftd, queue, so
     assert any(stats.tube.startswith("import;") for stats in queue.tubes()) == (status == 1)
 
 
+@pytest.mark.load
+def test_a_signal_between_a_command_and_its_reply_leaves_no_checkpoint(raftd, queue, source):
+    source.put(b"first")
+    with importing(source.url, "--follow") as process:
+        wait_for(lambda: source.count() == 0, 60)
+        time.sleep(0.5)  # until the batch has ended
+        source.process.send_signal(signal.SIGSTOP)
+        time.sleep(1)  # until the import polls again
+        process.terminate()
+        time.sleep(0.2)
+        source.process.send_signal(signal.SIGCONT)
+        assert process.wait(60) == 128 + signal.SIGTERM
+    assert [stats.tube for stats in queue.tubes() if stats.tube.startswith("import;")] == []
+
+
 class Relay:
     """A relay to beanstalkd that stalls a connection at a chosen command."""
 
