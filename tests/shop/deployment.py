@@ -44,7 +44,14 @@ WORKERS = {
 STOREFRONT = "storefront"
 TUBES = [*handlers.TUBES, "mail", "webhooks", "celery", "dramatiq", "taskiq", "django"]
 POLICIES = {
-    "payments": {"max_attempts": 4, "dead_letter": "payments.dead", "retain_s": RESULT_TTL_S},
+    "payments": {
+        "max_attempts": 4,
+        # A worker that is lost with its node keeps a job for a minute. Many payments have already
+        # failed once, so the default backoff would then add two minutes.
+        "backoff": [0.3],
+        "dead_letter": "payments.dead",
+        "retain_s": RESULT_TTL_S,
+    },
     "ledger": {"ordered": True, "on_dead": "hold"},
     "images": {"retain_s": RESULT_TTL_S, "concurrency": 4},
     "albums": {"retain_s": RESULT_TTL_S},
