@@ -33,6 +33,11 @@ def has_quota(user: User, jobs: int, size_bytes: int, now_ms: int) -> bool:
     )
 
 
+def owes_jobs(user: User, now_ms: int) -> bool:
+    """Return whether the user has put more jobs than the burst allowance covers."""
+    return user.jobs_refilled_us - now_ms * 1_000 > _BURST_US
+
+
 def charge(user: User, jobs: int, size_bytes: int, now_ms: int) -> None:
     """Charge jobs and bytes to the quota."""
     quota = user.quota

@@ -69,3 +69,11 @@ def test_a_put_over_the_quota_evicts_no_job(case):
     exhaust_quota(queue)
     assert only(queue.do(WITHOUT_JOBS[case][0])) == r.OverQuota()
     assert 1 in queue.machine.jobs
+
+
+@pytest.mark.parametrize(("level", "reply"), [(8, r.OverQuota), (9, r.InsertedMany)])
+def test_a_debt_of_jobs_rejects_an_empty_put_before_level_9(level, reply):
+    queue = create_queue(QUOTAS[0])
+    queue.machine.level = level
+    queue.do(c.PutMany(1, "mail", [JOB] * (QUOTA_BURST_S + 1)))
+    assert type(only(queue.do(c.PutMany(1, "mail", [])))) is reply
