@@ -51,6 +51,7 @@ def admit(
         return None if has_quota else r.OverQuota()
     if payer is not None and not quotas.has_quota(payer, cost.jobs, cost.body_bytes, queue.now_ms):
         return r.OverQuota()
+    # `has_quota` ignores a debt of jobs if a request creates none. These levels do not.
     if payer is not None and not cost.jobs and quotas.owes_jobs(payer, queue.now_ms):
         return r.OverQuota()
     fits = overflow_and_dead_letters.make_room_in_all(queue, cost.growth) or (
