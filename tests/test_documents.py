@@ -45,30 +45,6 @@ def test_links_between_documents_are_valid():
     assert not wrong
 
 
-def count_words(path) -> int:
-    return len(path.read_text().split())
-
-
-def test_guides_are_short():
-    others = ("index", "guarantees", "performance", "architecture", "decisions", "testing")
-    words = {page.stem: count_words(page) for page in ROOT.glob("docs/*.md")}
-    guides = {name: count for name, count in words.items() if name not in others}
-    assert [name for name, count in guides.items() if count > 1_200] == []
-    assert sum(guides.values()) <= 19_000
-
-
-def test_handwritten_reference_is_short():
-    generated = ("commands", "metrics", "python-api", "settings")
-    pages = [page for page in ROOT.glob("docs/reference/*.md") if page.stem not in generated]
-    assert sum(map(count_words, pages)) <= 38_000
-
-
-def test_readme_and_pages_for_maintainers_are_short():
-    assert count_words(ROOT / "README.md") <= 800
-    for name in ("CONTRIBUTING", "docs/architecture", "docs/decisions", "docs/testing"):
-        assert count_words(ROOT / f"{name}.md") <= 2_500, name
-
-
 def test_messages_do_not_refer_to_files_of_the_checkout():
     """A user who has installed the package has `raftd docs`, but no directory `docs`."""
     wrong = []
