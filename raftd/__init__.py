@@ -12,4 +12,4 @@ PYTEST_DONT_REWRITE: without this marker, pytest warns if the package of a plugi
 pytest starts, as this package is in any program that creates a Celery application.
 """
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"

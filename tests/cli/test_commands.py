@@ -23,7 +23,7 @@ def test_module_and_command_are_the_same_program():
         [sys.executable, "-m", "raftd", "--help"], capture_output=True, text=True, check=True
     )
     assert module.stdout == run("--help").stdout
-    assert run("--version").stdout == "raftd, version 0.7.0\n"
+    assert run("--version").stdout == "raftd, version 0.8.0\n"
 
 
 # -- demo --------------------------------------------------------------------------------------

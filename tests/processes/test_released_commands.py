@@ -80,7 +80,7 @@ def test_released_commands_work_with_a_current_node(tmp_path, monkeypatch, level
 
         (row,) = json.loads(run("status --json"))
         assert row["status"]["feature_level"] == FEATURE_LEVEL
-        assert f"0.7.0 ({FEATURE_LEVEL})" in run("status --config cluster.yaml")
+        assert f"0.8.0 ({FEATURE_LEVEL})" in run("status --config cluster.yaml")
         assert json.loads(run("member list --json"))["members"][0]["as"] == "voter"
         assert run("put mail hello").split() == ["1"]
         assert json.loads(run("tubes --json").splitlines()[1])["ready"] == 1
