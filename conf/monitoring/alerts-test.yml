@@ -156,7 +156,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="RaftdNoNodes"}', value: 1}
 
-  - name: each lasting symptom has one alert with its level, unless it is a notice
+  - name: each lasting symptom has one alert with its level, and most notices have none
     interval: 1m
     input_series:
       - *up
@@ -180,7 +180,7 @@ tests:
         values: '1x10'
       - series: 'raftd_symptom{instance="1", name="i", kind="full", level="critical"}'
         values: '1x10'
-      - series: 'raftd_symptom{instance="1", name="j", kind="late", level="notice"}'
+      - series: 'raftd_symptom{instance="1", name="j", kind="stalled", level="notice"}'
         values: '1x10'
       - series: 'raftd_symptom{instance="1", name="k", kind="draining", level="notice"}'
         values: '1x10'
@@ -196,9 +196,21 @@ tests:
           - {labels: '{alertname="RaftdQueueGrows", name="d", severity="critical"}', value: 1}
           - {labels: '{alertname="RaftdTubeBlocked", name="e", severity="critical"}', value: 1}
           - {labels: '{alertname="RaftdJobsFail", name="f", severity="critical"}', value: 1}
+          - {labels: '{alertname="RaftdFailureShareHigh", name="f", severity="warning"}', value: 1}
           - {labels: '{alertname="RaftdFailureShareHigh", name="g", severity="warning"}', value: 1}
           - {labels: '{alertname="RaftdDeadLetters", name="h", severity="warning"}', value: 1}
           - {labels: '{alertname="RaftdNeedsAttention", name="i", severity="critical"}', value: 1}
+
+  - name: one node that keeps starting elections is reported
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'raftd_elections_total{cluster="a", instance="1"}', values: '0+0.4x20'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="RaftdElections", cluster="a"}', value: 1}
 
   - name: a backup from any node counts, even after that node restarts
     interval: 1h

@@ -3,6 +3,7 @@
 #
 # Every node reports the whole queue, so rules about jobs take the maximum over a cluster's nodes.
 # The nodes judge the tubes, as for `raftd attention`. The last group only names their symptoms.
+# An alert that selects a notice is a warning.
 groups:
   - name: raftd
     rules:
@@ -67,10 +68,12 @@ groups:
           summary: "{{ $labels.instance }} has been draining for an hour"
           description: "The node rejects new jobs until it restarts or receives SIGUSR1."
       - alert: RaftdElections
-        expr: sum by (job, cluster) (increase(raftd_elections_total[10m])) > 5
+        expr: >-
+          sum by (job, cluster) (increase(raftd_elections_total[10m])) > 5
+          or max by (job, cluster) (increase(raftd_elections_total[10m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "More than five elections have started in ten minutes"
+          summary: "Several elections have started in ten minutes"
           description: "The network, disks or CPUs are too slow for the election timeout."
       - alert: RaftdLags
         expr: max by (job, cluster, peer) (raftd_peer_lag_entries) > 10000
@@ -235,21 +238,26 @@ groups:
       - alert: RaftdTubeNotConsumed
         expr: >-
           max by (job, cluster, name, kind, level) (
-            raftd_symptom{kind=~"no-workers|stalled", level!="notice"}
+            raftd_symptom{kind=~"no-workers|stalled", level!="notice"} or raftd_symptom{kind="idle"}
           )
         for: 5m
-        labels: &labels {severity: "{{ $labels.level }}", tube: "{{ $labels.name }}"}
+        labels: &labels
+          severity: '{{ if eq $labels.level "critical" }}critical{{ else }}warning{{ end }}'
+          tube: "{{ $labels.name }}"
         annotations:
           summary: "Jobs wait in tube {{ $labels.name }}, and none finishes"
           description: &advice >-
             `raftd attention` shows the reason. If a wait is intended, set the tube's max_wait_s.
       - alert: RaftdJobsWaitLong
+        # A notice must last ten minutes, because one late batch stays in the figures for five.
         expr: >-
-          max by (job, cluster, name, kind, level) (
+          max by (job, cluster, name, kind) (
             raftd_symptom{kind="late", level!="notice"}
+            or raftd_symptom{kind="late"} and ignoring (level) raftd_symptom{kind="late"} offset 5m
           )
         for: 5m
-        labels: *labels
+        # The level is fixed, because a change of a label would restart the five minutes.
+        labels: &warning {severity: warning, level: warning, tube: "{{ $labels.name }}"}
         annotations:
           summary: "Jobs wait too long in tube {{ $labels.name }}"
           description: *advice
@@ -263,33 +271,40 @@ groups:
         annotations:
           summary: "The backlog of tube {{ $labels.name }} is growing"
           description: *advice
+      - alert: RaftdQueueGrows
+        expr: max by (job, cluster) (raftd_symptom{kind="backlog"})
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 100,000 jobs are ready or blocked, and their number grows"
+          description: "Add workers, or find out why they are slow or why groups are blocked."
       - alert: RaftdTubeBlocked
         expr: >-
           max by (job, cluster, name, kind, level) (
-            raftd_symptom{kind="held"}
+            raftd_symptom{kind=~"held|blocked"}
           )
         for: 5m
         labels: *labels
         annotations:
-          summary: "A dead or buried job blocks a group in tube {{ $labels.name }}"
-          description: "Replay or delete the job that `raftd attention` names."
+          summary: "A job blocks its group in tube {{ $labels.name }}"
+          description: "`raftd attention` names the job. If it is dead, replay or delete it."
       - alert: RaftdJobsFail
+        # The critical alert replaces the warning.
         expr: >-
           max by (job, cluster, name, kind, level) (
             raftd_symptom{kind="failures", level="critical"}
+            or raftd_symptom{kind="most-fail"} unless on (job, cluster, name)
+            ALERTS{alertname="RaftdJobsFail", alertstate="firing", severity="critical"}
           )
         for: 5m
         labels: *labels
         annotations:
-          summary: "Jobs in tube {{ $labels.name }} fail, and do not finish"
+          summary: "Jobs in tube {{ $labels.name }} keep failing"
           description: &errors "`raftd errors {{ $labels.name }}` and the dashboard show the errors."
       - alert: RaftdFailureShareHigh
-        expr: >-
-          max by (job, cluster, name, kind, level) (
-            raftd_symptom{kind="failures", level="warning"}
-          )
+        expr: max by (job, cluster, name, kind) (raftd_symptom{kind="failures"})
         for: 5m
-        labels: *labels
+        labels: *warning
         annotations:
           summary: "Many attempts in tube {{ $labels.name }} fail"
           description: *errors
@@ -302,7 +317,14 @@ groups:
         labels: *labels
         annotations:
           summary: "Jobs have died in tube {{ $labels.name }}"
-          description: "Fix the cause, then replay the jobs (see `raftd docs queues replay`)."
+          description: &replay >-
+            Fix the cause, then replay the jobs (see `raftd docs queues replay`).
+      - alert: RaftdDeadLetters
+        expr: max by (job, cluster) (raftd_symptom{kind="deaths"})
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 20 jobs were declared dead in 15 minutes"
+          description: *replay
       - alert: RaftdNeedsAttention
         # The symptoms without a rule of their own. The first group covers the limits of nodes.
         expr: >-

@@ -76,7 +76,7 @@ class WebApplication(service.MultiService):
         )
         table = TubeTable(clock, node.history)
         attention = context.attention = Attention(node, clock)
-        repeat(clock, SAMPLE_INTERVAL_S, attention.observe_schedules).setServiceParent(self)
+        repeat(clock, SAMPLE_INTERVAL_S, attention.observe).setServiceParent(self)
         sessions = BrowserSessions(clock, self._config.cluster, node.config.node)
         self._callers = RequestAuthenticator(node, clock, self.site.authentication, sessions)
         self._apis = (

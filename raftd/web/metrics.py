@@ -72,7 +72,7 @@ class NodeCollector(Collector):
             for concern in concerns or ()
             for symptom in concern.symptoms
         }
-        text = "1 for each symptom of this node, and of the worst tubes and schedules."
+        text = "1 for each symptom of this node, the cluster, and the worst tubes and schedules."
         return _gauge("raftd_symptom", text, found, "subject", "name", "kind", "level")
 
     def _count_jobs(self, name: str) -> int | None:

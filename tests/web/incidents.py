@@ -66,6 +66,7 @@ class Scene(Queue):
     @property
     def node(self) -> SimpleNamespace:
         return SimpleNamespace(
+            config=SimpleNamespace(cluster="shop"),
             machine=self.machine,
             history=self.history,
             raft=SimpleNamespace(

@@ -178,7 +178,7 @@ def test_schedule_is_a_concern_until_it_puts_a_job_again():
     def observe(seconds: int) -> list[str]:
         for _ in range(seconds // 5):
             pass_time(cluster, 5)
-            page.attention.observe_schedules()
+            page.attention.observe()
         return list_concerns(page, ROOT)
 
     assert observe(40) == []
@@ -202,7 +202,7 @@ def test_missed_schedule_names_its_cause(options, policy, cause):
     run(cluster, c.SetPolicies(0, [PolicyChange("t", policy)]), schedule)
     for _ in range(18):
         pass_time(cluster, 5)
-        page.attention.observe_schedules()
+        page.attention.observe()
     concerns = run_at_once(page.attention.export(10))
     assert [item.symptoms[0].detail for item in concerns if item.name == "beat"] == [cause]
 

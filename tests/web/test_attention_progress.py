@@ -70,7 +70,7 @@ def test_digest_is_critical_only_if_its_worker_stays_away(period_min):
         for _ in range(5):
             scene.complete()
         scene.sample()
-    assert levels == {"warning"}
+    assert levels - {"notice"} == {"warning"}
     for _ in range(3):
         fill()
     assert "critical" in levels
@@ -185,7 +185,8 @@ def test_lasting_failures_are_tolerated_only_if_most_jobs_succeed(outcome, level
     scene = Scene(max_wait_ms=DAY_MS)
     fail = partial(scene.complete, o.AttemptReport(outcome, error="E"))
     scene.repeat(lambda: scene.add(4), fail, fail, fail, scene.complete)
-    assert [(symptom.level, symptom.kind) for symptom in scene.examine()] == [(level, "failures")]
+    found = [(symptom.level, symptom.kind) for symptom in scene.examine()]
+    assert found == [(level, "failures"), ("notice", "most-fail")]
 
 
 def test_retry_without_an_error_is_no_failure():

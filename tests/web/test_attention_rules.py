@@ -16,6 +16,7 @@ from raftd.schema.policy import Policy, PolicyChange
 from raftd.server.attention.progress import USUAL_WAIT_PERIOD_S
 from raftd.server.attention.rules import (
     BASELINE_S,
+    FAILING_PERIODS_S,
     NEW_DEATHS_S,
     TubeExamination,
     check_node,
@@ -59,7 +60,7 @@ class Case(Queue):
 
     def examine(self, after_s: int = 120, free_memory_bytes: int | None = None) -> list:
         periods = {(60,): self.minute, BASELINE_S: self.baseline, (NEW_DEATHS_S,): self.hour}
-        periods[USUAL_WAIT_PERIOD_S,] = make_figures(0)
+        periods |= dict.fromkeys([(USUAL_WAIT_PERIOD_S,), *FAILING_PERIODS_S], make_figures(0))
         history = SimpleNamespace(
             recent=lambda tube: self.recent,
             between=lambda tube, *period: periods[period],
@@ -114,6 +115,8 @@ def test_risen_failures_name_the_task_and_the_error():
         pytest.param((0, 5), (60, 0), ["critical"], id="a quiet tube"),
         pytest.param((75, 25), (750, 250), ["warning"], id="high for an hour"),
         pytest.param((0, 50), (0, 0), ["critical"], id="no baseline"),
+        pytest.param((85, 15), (850, 150), ["notice"], id="usual, but above a tenth"),
+        pytest.param((51, 9), (850, 150), [], id="above a tenth, but few"),
         pytest.param((90, 10), (900, 100), [], id="usual"),
         pytest.param((90, 10), (0, 0), [], id="moderate without a baseline"),
         pytest.param((0, 4), (1_000, 0), [], id="few"),

@@ -52,9 +52,9 @@ def test_all_three_agree_in_each_incident(tmp_path):
             labels = ", ".join(f'{name}="{value}"' for name, value in sample.labels.items())
             series.append({"series": f"{sample.name}{{{labels}}}", "values": f"{sample.value}x10"})
         alerts = [
-            f'name="t", kind="{kind}", severity="{level}"'
+            f'name="t", kind="{kind}", severity="{"warning" if level == "notice" else level}"'
             for level, kind in shown
-            if level != "notice"
+            if level != "notice" or kind in ("idle", "most-fail")
         ]
         cases.append((series, {"10m": alerts}))
     shutil.copy(ROOT / "conf/monitoring/alerts.yml", tmp_path)

@@ -8,6 +8,7 @@ permissions.
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Container, Generator, Iterator, Mapping
 from itertools import islice
 from math import inf
@@ -29,11 +30,14 @@ from raftd.node.node import Node
 from raftd.schema.tube_purposes import is_internal
 from raftd.server.attention.progress import TubeProgress
 from raftd.server.attention.rules import (
+    TOTALS_PERIOD_S,
+    Totals,
     TubeExamination,
     check_clients,
     check_node,
     check_overload,
     check_schedule,
+    check_totals,
 )
 from raftd.server.attention.symptoms import Harm, Symptom
 from raftd.server.auth.read_permissions import EVERY_TUBE, Permissions, PermissionsGetter
@@ -61,9 +65,9 @@ _Rank = tuple[Harm, float, str]
 
 
 class Concern(Struct):
-    """A tube, schedule or node with its symptoms, worst first."""
+    """A tube, a schedule, a node or the cluster, with its symptoms, worst first."""
 
-    subject: Literal["tube", "schedule", "node"]
+    subject: Literal["tube", "schedule", "node", "cluster"]
     name: str
     symptoms: list[Symptom]
 
@@ -92,6 +96,7 @@ class Attention:
         self._clock = clock
         self._wall_s = wall_s
         self._schedules: dict[str, _ScheduleCounts] = {}
+        self._totals: deque[Totals] = deque(maxlen=TOTALS_PERIOD_S // SAMPLE_INTERVAL_S + 1)
         #: The ranks of the tubes with symptoms in sorted runs, or None if they are not known.
         self._ranks: list[list[_Rank]] | None = None
         self._is_scanning = False
@@ -103,8 +108,20 @@ class Attention:
 
     # -- observing ------------------------------------------------------------------------------
 
-    def observe_schedules(self) -> None:
-        """Note which schedules skip occurrences. Call this periodically, even without viewers."""
+    def observe(self) -> None:
+        """Note how the state changes. Call this every `SAMPLE_INTERVAL_S`, even without viewers."""
+        self._observe_totals()
+        self._observe_schedules()
+
+    def _observe_totals(self) -> None:
+        node, counts = self._node, self._node.machine.counts
+        if self._is_replaying or not node.raft.leader:  # the counts may be about to catch up
+            self._totals.clear()
+        else:
+            self._totals.append(Totals(counts.ready + counts.blocked, node.machine.policies.died))
+
+    def _observe_schedules(self) -> None:
+        """Note which schedules skip occurrences."""
         before, self._schedules = self._schedules, {}
         for name, schedule in self._node.machine.schedules.by_name.items():
             counts = before.get(name)
@@ -232,7 +249,7 @@ class Attention:
         return AttentionFound(concerns, view.more, has_leader=bool(node.raft.leader))
 
     def export(self, limit: int) -> Generator[None, None, list[Concern]]:
-        """Find the worst `limit` tubes and schedules, and this node, in slices, for the metrics."""
+        """Find the worst `limit` tubes and schedules, the cluster and this node, in slices."""
         if self._may_scan:
             yield from self._scan()
         while self._is_scanning:
@@ -245,6 +262,7 @@ class Attention:
             if len(concerns) % MAX_CONCERNS == MAX_CONCERNS - 1:
                 yield
         concerns += islice(self._find_schedules(EVERY_TUBE), limit)
+        concerns += self._find_cluster()
         if (get_status := node.statuses.get_local_status) is not None:
             concerns += self._find_nodes(permissions, {node.config.node: get_status()})
         return concerns
@@ -310,6 +328,7 @@ class Attention:
         """
         concerns = [
             *(self._find_nodes(permissions, statuses) if permissions.can_read_all else ()),
+            *(self._find_cluster() if permissions.can_read_all else ()),
             *islice(self._find_schedules(permissions.readable), MAX_CONCERNS + 1),
         ]
         for name in filter(permissions.can_read, names[:MAX_CONCERNS]):
@@ -317,6 +336,10 @@ class Attention:
                 concerns.append(Concern("tube", name, symptoms))
         concerns.sort(key=_rank)
         return AttentionView(concerns[:MAX_CONCERNS], max(len(names), len(concerns)) > MAX_CONCERNS)
+
+    def _find_cluster(self) -> Iterator[Concern]:
+        if self._totals and (symptoms := list(check_totals(self._totals[0], self._totals[-1]))):
+            yield Concern("cluster", self._node.config.cluster, symptoms)
 
     def _find_nodes(
         self, permissions: Permissions, statuses: Mapping[int, PeerStatusReply | None]

@@ -48,6 +48,9 @@ MIN_MEASURED_RATE = 10
 _SUGGESTED_WAITS_S = (600, 3_600, 21_600, 86_400)
 #: The number of attempts after which a job counts as stuck.
 MIN_STUCK_ATTEMPTS = 3
+#: Seconds after which blocked jobs are reported if no job can run. `RaftdTubeBlocked` adds five
+#: minutes.
+MIN_BLOCKED_S = 1_500
 #: The maximum number of ready jobs, of delayed jobs and of parents that are examined in a tube.
 MAX_EXAMINED_JOBS = 32
 
@@ -179,6 +182,24 @@ class TubeProgress:
         harm = self.judge_wait(is_idle=not is_planned)
         text = f"No job has finished for {format_seconds(idle_s)}: {waiting}"
         return Symptom("stalled", harm, text, reason, jobs, cause, self.advise_max_wait())
+
+    def check_past_waits(self, recent: Figures) -> Symptom | None:
+        """Report that recent jobs have waited for too long, even if no job does at this moment."""
+        if recent.wait_p95_s is None or recent.wait_p95_s <= self._max_wait_s:
+            return None
+        text = f"5% of the recent jobs have waited for {format_seconds(recent.wait_p95_s)} or more."
+        return Symptom("late", Harm.NONE, text, advice=self.advise_max_wait(recent.wait_p95_s))
+
+    def check_blocked(self) -> Symptom | None:
+        """Report a tube whose groups all wait, for example for the retries of their first jobs."""
+        tube = self._tube
+        if not tube.blocked or tube.unblocked or tube.reserved:
+            return None
+        if min(self.waited_s or 0, self._since_s(self._finished_ms)) < MIN_BLOCKED_S:
+            return None
+        text = f"No job can run: {format_count(tube.blocked, 'job')} blocked."
+        reason, cause = self.find_reason()
+        return Symptom("blocked", Harm.NONE, text, reason, tube.blocked, cause)
 
     def _lacks_workers(self) -> bool:
         tube = self._tube

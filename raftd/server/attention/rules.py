@@ -1,4 +1,4 @@
-"""The rules that find symptoms in a tube, a schedule or a node.
+"""The rules that find symptoms in a tube, a schedule, a node or the whole cluster.
 
 Each rule compares the state or the recent history with the thresholds below, and returns a sentence
 for operators. The rules about jobs that do not finish are in `progress.py`, because the metrics use
@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from functools import cached_property
 from itertools import chain, islice
 from math import ceil, inf, sqrt
+from typing import NamedTuple
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.capacity.largest_holders import NEAR_LIMIT_SHARE
@@ -47,6 +48,12 @@ MIN_FAILURES = 5
 MIN_RISEN_SHARE = 0.02
 #: The share of failed attempts that is reported even if it is usual for the tube.
 HIGH_SHARE = 0.2
+#: The share and the number of recent failures from which `RaftdFailureShareHigh` fires.
+NOTABLE_SHARE = 0.1
+MIN_NOTABLE_FAILURES = 10
+#: The periods before the recent figures in which most attempts must have failed too, in seconds
+#: ago. They add up to the 15 minutes of `RaftdJobsFail`.
+FAILING_PERIODS_S = ((600, 300), (900, 600))
 #: The share of the ended jobs that must have failed permanently for a tube to be losing its jobs.
 LOSING_SHARE = 0.1
 #: The factor by which the median running time must rise, its minimum in seconds, and the minimum
@@ -75,6 +82,11 @@ MIN_REFUSED_JOBS = 5
 ONGOING_S = 300
 #: The time of disk writes above which a disk is slow, as for the alert `RaftdSlowDisk`.
 SLOW_WRITE_S = 0.1
+#: The period in seconds over which the totals of the cluster are compared, the number of ready and
+#: blocked jobs above which their growth is reported, and the number of deaths that is tolerated.
+TOTALS_PERIOD_S = 900
+LARGE_BACKLOG = 100_000
+MAX_DEATHS = 20
 
 _RENEW = "see `raftd docs security renew`"
 _SKIP_CAUSES: dict[SkipCause, str] = {
@@ -120,12 +132,16 @@ class TubeExamination:
         wait, stuck = self._progress.check_wait(), self._progress.check_stuck_job()
         if wait is not None and held is not None and wait.job == held.job:
             wait = None
+        losses, is_late = self._progress.check_losses(), wait is not None and wait.kind == "late"
         found = (
             full,
-            failures,
-            held,
+            failures or self._check_notable_failures(),
+            self._check_lasting_failures(),
+            held or self._progress.check_blocked(),
             wait,
-            self._progress.check_losses(),
+            None if is_late else self._progress.check_past_waits(self._recent),
+            losses,
+            self._check_idle() if (held or losses) and (wait is None or is_late) else None,
             None if wait and stuck and stuck.harm is Harm.NONE else stuck,
             self._check_running_time(),
             None if full else self._check_backlog(),
@@ -176,7 +192,7 @@ class TubeExamination:
         if not has_risen and share < HIGH_SHARE:
             return None
         change = f", up from {format_share(usual or 0)}" if has_risen else ""
-        text = f"{format_share(share)} of the attempts fail ({failed:,} of {attempts:,}){change}."
+        text = f"{_describe_share(self._recent)}{change}."
         harm, jobs = Harm.AT_RISK, failed
         if lost := self._count_permanent_failures(self._recent):
             is_losing = lost >= max(MIN_FAILURES, LOSING_SHARE * (lost + self._recent.completed))
@@ -184,6 +200,28 @@ class TubeExamination:
         if not self._recent.completed:
             harm = min(harm, Harm.STOPPED)
         return Symptom("failures", harm, text, self._describe_error(), jobs)
+
+    def _check_notable_failures(self) -> Symptom | None:
+        """Report a share of failures that is usual for the tube, but high enough for an alert."""
+        recent = self._recent
+        if recent.failed < MIN_NOTABLE_FAILURES or (recent.failed_share or 0) <= NOTABLE_SHARE:
+            return None
+        text = f"{_describe_share(recent)}."
+        return Symptom("failures", Harm.NONE, text, self._describe_error(), recent.failed)
+
+    def _check_lasting_failures(self) -> Symptom | None:
+        """Report that most attempts keep failing, even if they are few or their retries succeed."""
+        earlier = (self._history.between(self._tube.name, *period) for period in FAILING_PERIODS_S)
+        if any(figures.failed <= figures.completed for figures in chain([self._recent], earlier)):
+            return None
+        text = "Most attempts have been failing for more than ten minutes."
+        return Symptom("most-fail", Harm.NONE, text, jobs=self._recent.failed)
+
+    def _check_idle(self) -> Symptom | None:
+        """Report a stalled tube whose jobs are held or lost, and so have no symptom of waiting."""
+        if not self._progress.is_stalled:
+            return None
+        return Symptom("idle", Harm.NONE, "The tube makes no progress.")
 
     def _count_permanent_failures(self, figures: Figures) -> int:
         """Return the number of jobs that have died or were discarded in the period up to now.
@@ -333,6 +371,11 @@ def _count_attempts(figures: Figures) -> int:
     return figures.completed + figures.failed
 
 
+def _describe_share(figures: Figures) -> str:
+    failed, attempts = figures.failed, _count_attempts(figures)
+    return f"{format_share(failed / attempts)} of the attempts fail ({failed:,} of {attempts:,})"
+
+
 def _has_risen(recent: Figures, baseline: Figures) -> bool:
     """Return whether the share of failures has doubled, and by more than four standard errors."""
     attempts, earlier_attempts = _count_attempts(recent), _count_attempts(baseline)
@@ -343,7 +386,25 @@ def _has_risen(recent: Figures, baseline: Figures) -> bool:
     return is_above_chance and share - usual > 4 * error
 
 
-# -- schedules and nodes ------------------------------------------------------------------------
+# -- the cluster, schedules and nodes -----------------------------------------------------------
+
+
+class Totals(NamedTuple):
+    """The number of ready and blocked jobs in all tubes, and of all jobs that have ever died."""
+
+    waiting: int
+    died: int
+
+
+def check_totals(before: Totals, now: Totals) -> Iterator[Symptom]:
+    """Examine the change within `TOTALS_PERIOD_S`, which may be too small in each single tube."""
+    period = f"in the last {format_seconds(TOTALS_PERIOD_S)}"
+    if now.waiting > max(LARGE_BACKLOG, before.waiting):
+        growth = now.waiting - before.waiting
+        text = f"The backlog of all tubes has grown by {growth:,} to {now.waiting:,} jobs {period}."
+        yield Symptom("backlog", Harm.NONE, text, jobs=now.waiting)
+    if (died := now.died - before.died) > MAX_DEATHS:
+        yield Symptom("deaths", Harm.NONE, f"{died:,} jobs died {period}.", jobs=died)
 
 
 def check_schedule(

@@ -17,7 +17,10 @@ Kind = Literal[
     "full",
     "no-workers",
     "failures",
+    "most-fail",
     "held",
+    "blocked",
+    "idle",
     "stalled",
     "lost",
     "slow",
@@ -29,6 +32,8 @@ Kind = Literal[
     "draining",
     "refused",
     "certificate",
+    "backlog",
+    "deaths",
 ]
 
 
@@ -47,7 +52,8 @@ class Harm(IntEnum):
     DELAYED = 5
     #: Jobs still finish, but may not continue to.
     AT_RISK = 6
-    #: Jobs behave as configured, or the backlog is resolving itself.
+    #: No harm is evident: jobs behave as configured, the backlog is resolving itself, or a figure
+    #: has only crossed the threshold of an alert.
     NONE = 7
 
     @property

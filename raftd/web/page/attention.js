@@ -12,6 +12,9 @@ const KINDS = {
   full: ["Full", "history", "Show the history"],
   "no-workers": ["No workers", "history", "Show the history"],
   failures: ["Failing", "errors", "Show the errors"],
+  "most-fail": ["Mostly failing", "errors", "Show the errors"],
+  blocked: ["Blocked", "groups", "Show the groups"],
+  idle: ["No progress", "history", "Show the history"],
   held: ["Group held", "groups", "Show the groups"],
   stalled: ["Stalled", "history", "Show the history"],
   lost: ["Jobs lost", "history", "Show the history"],
@@ -24,6 +27,8 @@ const KINDS = {
   draining: ["Draining", "history", "Show the history"],
   refused: ["Puts refused"],
   certificate: ["Certificate"],
+  backlog: ["Growing"],
+  deaths: ["Dead jobs"],
 };
 const COLORS = { critical: "problem", warning: "warn", notice: "notice" };
 
@@ -51,6 +56,7 @@ const sentences = (first, texts, advised) => h(
 // Return the title of a concern, the address of its cause, and the text of the link to it.
 function locate({ subject, name, symptoms: [worst] }) {
   if (subject === "node") return [`Node ${name}`, "#/nodes", "Show the nodes"];
+  if (subject === "cluster") return [`Cluster ${name}`, "#/tubes", "Show the tubes"];
   if (subject === "schedule") return [`Schedule ${name}`, "#/schedules", "Show the schedules"];
   const [, section, text] = KINDS[worst.kind];
   return [name, `${tubeAddress(name)}/${section}`, text];

@@ -33,7 +33,7 @@ class SymptomInfo(BaseMessage, frozen=True):
 
 
 class ConcernInfo(BaseMessage, frozen=True):
-    """A `tube`, `schedule` or `node` with its symptoms, worst first."""
+    """A `tube`, `schedule`, `node` or `cluster` with its symptoms, worst first."""
 
     since = 10
 
