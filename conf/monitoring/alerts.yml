@@ -236,9 +236,14 @@ groups:
   - name: raftd-symptoms
     rules:
       - alert: RaftdTubeNotConsumed
+        # With a worker in a crash loop, a tube alternates between the first two kinds. Each kind is
+        # kept while either is present, because a gap would restart its five minutes.
         expr: >-
           max by (job, cluster, name, kind, level) (
-            raftd_symptom{kind=~"no-workers|stalled", level!="notice"} or raftd_symptom{kind="idle"}
+            max_over_time(raftd_symptom{kind=~"no-workers|stalled"}[10m])
+            and on (job, cluster, name, level)
+            raftd_symptom{kind=~"no-workers|stalled", level!="notice"}
+            or raftd_symptom{kind="idle"}
           )
         for: 5m
         labels: &labels

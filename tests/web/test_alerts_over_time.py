@@ -158,3 +158,23 @@ def test_critical_failures_replace_the_warning(tmp_path):
     fail_steadily(scene := ScrapedScene(), failed=9, completed=0, minutes=20)
     assert "most-fail" in scene.find_values("kind")
     scene.assert_alerts(tmp_path, "RaftdJobsFail", {20: ['severity="critical", tube="t"']})
+
+
+@pytest.mark.parametrize("period_min", [3, 5])
+def test_worker_in_a_crash_loop_raises_a_steady_critical_alert(tmp_path, period_min):
+    def crash():
+        scene.perform(o.Fail([(scene.reserve("t"), 0)], error="the worker was lost"))
+
+    scene = ScrapedScene()
+    scene.add(50)
+    for _ in range(30 // period_min):
+        scene.scrape(crash)
+        scene.scrape(minutes=period_min - 1)
+    scene.scrape(*[scene.complete] * 50)
+    alerts = [
+        f'kind="{kind}", level="critical", name="t", severity="critical", tube="t"'
+        for kind in ("no-workers", "stalled")
+    ]
+    expected = dict.fromkeys(range(15, 31), alerts) | {31: []}
+    labels = "kind, level, name, severity, tube"
+    scene.assert_alerts(tmp_path, "RaftdTubeNotConsumed", expected, labels)
