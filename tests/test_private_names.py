@@ -84,6 +84,7 @@ USED = [
         "celery.result:AsyncResult",
         ("_cache", "_maybe_reraise_parent_error", "_maybe_set_cache"),
     ),
+    ("raftd.celery.follow_ups", "celery.app.trace:TraceInfo", ("handle_error_state",)),
     ("raftd.celery.groups", "celery.result:AsyncResult", ("_cache",)),
     ("raftd.celery.groups", "celery.canvas:group", ("_apply_tasks",)),
     ("raftd.celery.settings", "celery.app:defaults", ("_TO_OLD_KEY",)),

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeAlias
 from billiard.einfo import ExceptionInfo
 from celery import Task, signals, states
 from celery.app.task import Context
+from celery.app.trace import TraceInfo
 from celery.exceptions import Reject
 from celery.utils.serialization import get_pickleable_etype, get_pickleable_exception
 from kombu.exceptions import EncodeError
@@ -37,6 +38,7 @@ TraceResult: TypeAlias = tuple[int, Any, float | None] | ExceptionInfo
 #: The ids of the jobs whose tasks could not store a message or a result, as a hash table that the
 #: pool's processes share with the main process. A process that dies returns no verdict.
 _incomplete_jobs = memoryview(mmap(-1, 1 << 15)).cast("Q")
+_handle_error_state = TraceInfo.handle_error_state
 
 
 class AttemptEnd(NamedTuple):
@@ -54,6 +56,7 @@ class _PoolAttempt(TaskAttempt):
     started_s: float = field(default_factory=monotonic)
     #: Whether Celery has sent `task_prerun`. An earlier exception is due to an invalid message.
     is_prepared: bool = False
+    #: Whether Celery has called the task's `before_start` or its function.
     has_run: bool = False
     #: Whether a step of a chain follows. Older versions of Celery remove it from the request.
     has_next_step: bool = False
@@ -147,15 +150,6 @@ def _leads_to_chord(chain: Iterable[Mapping[str, Any]]) -> bool:
     )
 
 
-def _follows_function(error: BaseException) -> bool:
-    """Return whether the tracer has caught `error` while it handled the function's exception."""
-    tracer = error.__traceback__ and error.__traceback__.tb_frame
-    earlier = error.__context__
-    while earlier and not (earlier.__traceback__ and earlier.__traceback__.tb_frame is tracer):
-        earlier = earlier.__context__
-    return earlier is not None
-
-
 def _describe_action(error: Exception, has_successors: bool) -> str:
     """Return the action that has failed. Celery sends the next tasks before it stores a result."""
     functions = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
@@ -176,6 +170,17 @@ def _task_started(sender: Task, **_: object) -> None:
         current_attempt.set(_ForeignAttempt(waits=False))
 
 
+def _function_failed(info: TraceInfo, *arguments: Any, **options: Any) -> ExceptionInfo:
+    """Record that the function has run, before Celery stores its failure and calls any hook.
+
+    Celery has no signal between the preparation of a task and its function. If a hook such as
+    `on_failure` raises an exception, `task_postrun` has no state, as for a task that has not run.
+    """
+    if isinstance(attempt := current_attempt.get(), _PoolAttempt):
+        attempt.has_run = True
+    return _handle_error_state(info, *arguments, **options)
+
+
 def _task_ended(sender: Task, state: str | None, retval: object, **_: object) -> None:
     if sender.request.is_eager:
         return
@@ -183,7 +188,8 @@ def _task_ended(sender: Task, state: str | None, retval: object, **_: object) ->
         current_attempt.set(None)
     if not isinstance(attempt, _PoolAttempt):
         return
-    attempt.waits, attempt.has_run = False, state is not None
+    attempt.waits = False
+    attempt.has_run |= state is not None
     if isinstance(retval, EncodeError) and attempt.has_next_tasks(sender.request):
         attempt.keep_job(retval)
     # In other states, the task has handled the error, or its retry has been stored.
@@ -196,7 +202,6 @@ def _internal_error_raised(request: dict[str, object], exception: Exception, **_
     attempt = current_attempt.get()
     if not isinstance(attempt, _PoolAttempt) or request.get("is_eager"):
         return
-    attempt.has_run |= _follows_function(exception)
     if not attempt.is_prepared:
         attempt.rejection = Verdict.from_error("bury", exception)
     elif isinstance(exception, RaftdError) or (attempt.has_run and attempt.has_next_tasks(request)):
@@ -213,6 +218,7 @@ def _beat_started(**_: object) -> None:
 
 
 # A spawned pool process imports this module when it unpickles `run_attempt`.
+TraceInfo.handle_error_state = _function_failed
 signals.task_prerun.connect(_task_started)
 signals.task_postrun.connect(_task_ended)
 signals.task_internal_error.connect(_internal_error_raised)

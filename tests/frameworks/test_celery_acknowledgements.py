@@ -335,6 +335,27 @@ def test_task_that_has_run_is_not_repeated_if_another_backend_loses_its_result(s
     assert not request.message.channel.finish.called
 
 
+@pytest.mark.parametrize("place", ["function", "before_start"])
+@pytest.mark.parametrize("hook", ["on_failure", "on_retry", "after_return"])
+@pytest.mark.parametrize("is_same_error", [True, False])
+def test_failed_task_is_not_repeated_if_its_hook_raises_an_error(place, hook, is_same_error):
+    error, calls = celery.exceptions.Retry() if hook == "on_retry" else ValueError(), []
+
+    def run(*arguments):
+        calls.append("run")
+        raise error
+
+    def raise_again(*arguments):
+        calls.append(hook)
+        raise error if is_same_error else KeyError
+
+    options = {hook: raise_again} | ({place: run} if place == "before_start" else {})
+    run_in_pool(request := receive(run, **options))
+    assert calls[:2] == ["run", hook]
+    request.message.channel.basic_ack.assert_called_once()
+    assert not request.message.channel.finish.called
+
+
 def test_task_whose_retry_is_stored_is_not_buried_if_another_backend_is_down():
     def run():
         current_attempt.get().retry_id = 9

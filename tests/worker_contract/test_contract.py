@@ -17,7 +17,7 @@ A job whose function has not run is never deleted:
 Each job that dies is logged once as an error. `logged` counts the errors for a job that has one
 attempt, and is then buried:
 
-    exception  the function raises an exception
+    exception  the function raises an exception, which Celery's `on_failure` raises again
     limit      it exceeds the job's time limit
     kill       its process is killed
 
@@ -26,29 +26,33 @@ A letter refers to the reason in `EXCEPTIONS` why a cell differs from the contra
 
 from __future__ import annotations
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 
 from tests.frameworks.users import start_cluster
+from tests.paths import ROOT
 from tests.worker_contract.harness import WORKERS, Application
 
 TABLE = """
                busy      stopping setup   hook      unknown  exception limit    kill
 work           holds-0   holds-0  :a      :a        :a       logged-1  logged-1 logged-1
 django         holds-0   holds-0  retried :a        logged-1 logged-1  logged-1 logged-1
-celery-prefork holds-0   holds-0  retried deleted:c logged-1 deleted:d logged-1 logged-1
-celery-threads holds-0   holds-0  retried deleted:c logged-1 deleted:d logged-1 logged-0:e
-dramatiq       holds-2:b holds-0  retried deleted:c logged-1 logged-1  logged-1 logged-0:e
-taskiq         holds-0   holds-0  retried deleted:c logged-1 deleted:d logged-1 logged-0:e
+celery-prefork holds-0   holds-0  retried deleted:c logged-1 deleted:f logged-1 logged-1
+celery-threads holds-0   holds-0  retried deleted:c logged-1 deleted:f logged-1 logged-0:g
+dramatiq       holds-2:b holds-0  retried deleted:d logged-1 logged-1  logged-1 logged-0:g
+taskiq         holds-0   holds-0  retried deleted:e logged-1 deleted:f logged-1 logged-0:g
 """
 EXCEPTIONS = {
     "a": "the worker has no such step",
-    "b": "Dramatiq takes two messages for each thread, unless $dramatiq_queue_prefetch is set",
-    "c": "an error in `before_start` or a dependency is the task's own, and SkipMessage skips it",
-    "d": "the framework logs the exception, stores it as the result, and acknowledges the task",
-    "e": "the framework holds its jobs in the process that runs them, so none is left to log",
+    "b": "Dramatiq takes two messages for each thread, unless `$dramatiq_queue_prefetch` is set",
+    "c": "an exception in `before_start` is a failure of the task, as with Redis",
+    "d": "middleware that raises `SkipMessage` wants the message to be discarded",
+    "e": "an exception in a `TaskiqDepends` dependency is a failure of the task, as with Redis",
+    "f": "the framework logs the exception, stores it as the result, and acknowledges the task",
+    "g": "the framework holds its jobs in the process that runs them, so none is left to log",
 }
 CONTRACT = ("holds-0", "retried", "logged-1")
 COLUMNS, *_ROWS = map(str.split, TABLE.strip().splitlines())
@@ -101,3 +105,10 @@ def test_worker_keeps_the_contract(rows, cell):
 def test_each_difference_from_the_contract_has_a_reason():
     assert {worker for worker, _ in CELLS} == WORKERS.keys()
     assert {letter for text, letter in CELLS.values() if text not in CONTRACT} == EXCEPTIONS.keys()
+
+
+def test_manual_names_the_exceptions_to_the_contract():
+    page = (ROOT / "docs/reference/framework-behavior.md").read_text()
+    section = page.partition("### Exceptions to the contract")[2].partition("\n#")[0]
+    names = re.findall("`.*?`", " ".join(EXCEPTIONS.values()))
+    assert [name for name in names if name not in section] == []

@@ -16,6 +16,9 @@ class HookedTask(Task):
     def before_start(self, *arguments):
         fail_once("hook")
 
+    def on_failure(self, error, *arguments):
+        raise error
+
 
 @app.task(name="work", base=HookedTask, backend=Database(app), track_started=True)
 def work(name):
