@@ -229,7 +229,7 @@ class RaftdBackend(KeyValueStoreBackend):
         """Store a state unless the task has succeeded. A first success needs no read.
 
         The progress that a running task reports itself (`is_own`) cannot race with its success, so
-        it overwrites the state. With a compare-and-set, a reader could briefly find none.
+        it overwrites the state, which is a single request at each feature level.
         """
         value, state = ensure_bytes(self.encode(meta)), meta["status"]
         key, ttl_s = self._to_key(task_id), self._find_ttl_s(state)

@@ -104,6 +104,11 @@ def is_closed(client: Driver) -> bool:
     return client.core.is_closed
 
 
+def find_level(client: Driver) -> int:
+    """Return the feature level that the client's node has reported when the client connected."""
+    return client.core._level
+
+
 def find_name(client: Driver) -> str:
     """Return the name under which the cluster lists the client."""
     return client.core.name

@@ -154,9 +154,10 @@ class Put(_Operation, frozen=True, tag=1):
 class StoreResultRecord(_Operation, frozen=True, tag=30):
     """Store a result record under `key` in a result tube, for `ttl_ms` (0: indefinitely).
 
-    With `if_absent`, an existing record stays. Unless `is_final`, readers expect a later record, so
-    an eviction is not reported to them. The members of the result set `set_name` are never final,
-    and are evicted only together.
+    With `if_absent`, an existing record stays, unless it has the id `replaces_id`: that record
+    counts as absent, also in the reply. Unless `is_final`, readers expect a later record, so an
+    eviction is not reported to them. The members of the result set `set_name` are never final, and
+    are evicted only together.
     """
 
     since = 10
@@ -168,6 +169,7 @@ class StoreResultRecord(_Operation, frozen=True, tag=30):
     if_absent: bool = False
     is_final: bool = True
     set_name: str = ""
+    replaces_id: Annotated[int, Since(12)] = 0
 
 
 class Reserve(_Operation, frozen=True, tag=2):

@@ -335,7 +335,7 @@ _CHECKS: dict[str, _Check] = {
     **dict.fromkeys(("open_ms", "max_delay_ms", "run_ms"), _up_to(_MAX_MS)),
     "running_job": _up_to(_MAX_ID),
     **dict.fromkeys(("parent", "at_ms", "from_ms", "before_ms", "version"), _up_to(_MAX_ID)),
-    **dict.fromkeys(("id", "retry"), _up_to(_MAX_ID)),
+    **dict.fromkeys(("id", "retry", "replaces_id"), _up_to(_MAX_ID)),
     **dict.fromkeys(("ask", "subscription", "received", "after", "up_to"), _up_to(_MAX_ID)),
 }
 #: Checks for fields whose meaning depends on the struct.

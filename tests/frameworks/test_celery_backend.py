@@ -234,19 +234,46 @@ def interleave(monkeypatch, writes, action):
     monkeypatch.setattr(batches, "call_all", call_each)
 
 
+def use_level(app, monkeypatch, level):
+    """Make the backend's client behave as in a cluster with this feature level."""
+    app.backend._client.connect()
+    monkeypatch.setattr(app.backend._client.core, "_level", level)
+
+
 @pytest.mark.parametrize("state", ["SENT", "REVOKED"])
-@pytest.mark.parametrize(("earlier", "writes"), [(None, 0), ("STARTED", 0), ("STARTED", 1)])
-def test_concurrent_state_does_not_replace_a_success(app, monkeypatch, state, earlier, writes):
+@pytest.mark.parametrize(
+    ("level", "earlier", "writes", "size"),
+    [
+        *((11, None, 0, 600_000), (11, "STARTED", 0, 0), (11, "STARTED", 1, 0)),
+        *((12, None, 0, 0), (12, "STARTED", 0, 0), (12, "STARTED", 0, 600_000)),
+    ],
+)
+def test_concurrent_state_does_not_replace_a_success(
+    app, monkeypatch, state, level, earlier, writes, size
+):
+    use_level(app, monkeypatch, level)
     id = str(uuid4())
     if earlier:
         app.backend.store_result(id, None, earlier)
     interleave(monkeypatch, writes, partial(app.backend.mark_as_done, id, 1))
-    app.backend.store_result(id, None, state)
+    app.backend.store_result(id, None, state, traceback="x" * size)
     assert (app.AsyncResult(id).state, app.AsyncResult(id).result) == ("SUCCESS", 1)
 
 
-@pytest.mark.parametrize("writes", [0, 1])
-def test_failure_replaces_a_concurrent_state(app, monkeypatch, writes):
+@pytest.mark.parametrize(("level", "size"), [(11, 600_000), (12, 600_000), (12, 1)])
+def test_state_is_readable_while_it_is_replaced(app, monkeypatch, level, size):
+    use_level(app, monkeypatch, level)
+    app.backend.mark_as_started(id := str(uuid4()))
+    seen = []
+    interleave(monkeypatch, 1, lambda: seen.append(app.AsyncResult(id).state))
+    app.backend.store_result(id, "x" * size, "PROGRESS")
+    assert app.AsyncResult(id).state == "PROGRESS"
+    assert "PENDING" not in seen
+
+
+@pytest.mark.parametrize(("level", "writes"), [(11, 0), (11, 1), (12, 0)])
+def test_failure_replaces_a_concurrent_state(app, monkeypatch, level, writes):
+    use_level(app, monkeypatch, level)
     app.backend.mark_as_started(id := str(uuid4()))
     interleave(monkeypatch, writes, partial(app.backend.store_result, id, None, "SENT"))
     app.backend.mark_as_failure(id, KeyError("a"))
@@ -269,7 +296,9 @@ def test_state_needs_two_round_trips(app):
     assert [count_waits(store) for _ in range(2)] == [2, 2]
 
 
-def test_user_who_may_not_delete_replaces_a_state(app, monkeypatch):
+@pytest.mark.parametrize("level", [11, 12])
+def test_user_who_may_not_delete_replaces_a_state(app, monkeypatch, level):
+    use_level(app, monkeypatch, level)
     app.backend.mark_as_started(id := str(uuid4()))
     reject_operations(monkeypatch, lambda it: r.NotAuthorized() if type(it) is Delete else None)
     app.backend.store_result(id, None, "PROGRESS")

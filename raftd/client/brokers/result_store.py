@@ -40,6 +40,7 @@ from raftd.client.calls.result_records import RecordOptions
 from raftd.client.core.pending_requests import Done
 from raftd.client.errors import CONNECTION_ERRORS, RaftdError, ResultGone
 from raftd.client.results import JobInfo
+from raftd.schema.levels import RECORD_SWAP_LEVEL
 from raftd.schema.replies import ResultRecordStored
 from raftd.schema.search import Search
 from raftd.schema.tube_purposes import describe_dropped_set, find_store, to_tombstone_key, to_unique
@@ -58,6 +59,9 @@ _SEARCHED_KEYS = 500
 #: A periodic check can read each member of a large chord, which would keep the cluster busy. The
 #: pause after a check is therefore a multiple of its duration, up to a limit for outages.
 _PAUSE_FACTOR, _MAX_PAUSE_S = 4, 5.0
+
+#: The largest value that is expected to reach a node in the same read as the preceding request.
+_MAX_SMALL_BYTES = 4 << 10
 
 #: The replacement for a tombstone that has itself been evicted.
 EVICTED_TOMBSTONE = ""
@@ -193,22 +197,30 @@ class ResultStore:
     ) -> bool:
         """Store a value unless the key has one that must stay. Return whether it was stored.
 
-        This is a compare-and-set. From feature level 10, each write gives the key a new id. After
-        another write, deleting the id that was read has no effect, and neither has adding a value.
-        Both requests share a log entry unless the value is large, in which case a reader can
-        briefly find no value.
+        This is a compare-and-set, because each write gives the key a new id.
+
+        Below `RECORD_SWAP_LEVEL`, it takes two requests. After another write, deleting the id that
+        was read has no effect, and neither has adding a value. A large value would reach the log
+        later than the delete, and readers would find no value, so it overwrites the key instead.
         """
         while True:
             old = self._call(job_calls.peek_unique(self._tube, to_unique(key)))
             if old is not None and not old.is_damaged and must_stay(old.body):
                 return False
-            deleting = _trying_to_delete([] if old is None else [old.id])
-            may_delete, is_added = self.run(deleting, self.adding(key, value, ttl, **options))
-            if is_added:
-                return True
-            if not may_delete:  # a user without `manage` can only overwrite the value
-                self.set(key, value, ttl, **options)
-                return True
+            if old is None or internal.find_level(self._client) >= RECORD_SWAP_LEVEL:
+                options["replaces_id"] = old.id if old else 0
+                if self.add(key, value, ttl, **options):
+                    return True
+                continue
+            if len(value) <= _MAX_SMALL_BYTES:
+                adding = self.adding(key, value, ttl, **options)
+                may_delete, is_added = self.run(_trying_to_delete([old.id]), adding)
+                if is_added:
+                    return True
+                if may_delete:  # a user without `manage` can only overwrite the value
+                    continue
+            self.set(key, value, ttl, **options)
+            return True
 
     def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
         return self._call(_read(self._tube, key, raise_if_evicted))

@@ -17,10 +17,11 @@ _MAX_WAIT_S = 60
 
 
 class RecordOptions(TypedDict, total=False):
-    """Whether a record will not be replaced, and the result set with which it is evicted."""
+    """The fields of `StoreResultRecord` that a writer can choose."""
 
     is_final: bool
     set_name: str
+    replaces_id: int
 
 
 def store_result_record(
@@ -32,6 +33,7 @@ def store_result_record(
     if_absent: bool = False,
     is_final: bool = True,
     set_name: str = "",
+    replaces_id: int = 0,
 ) -> Call[r.ResultRecordStored | r.InsertedMany]:
     """Store a record. Below feature level 10, a put stores it, and the reply is that of the put."""
     unique = puts.check_unique(key, replace=not if_absent)
@@ -41,7 +43,7 @@ def store_result_record(
     put = call.operation
     assert isinstance(put, operations.Put)
     record = operations.StoreResultRecord(
-        tube, key, body, put.ttl_ms, if_absent, not is_pinned, set_name
+        tube, key, body, put.ttl_ms, if_absent, not is_pinned, set_name, replaces_id
     )
     return Call(
         record,

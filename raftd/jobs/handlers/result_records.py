@@ -5,6 +5,8 @@ A record has a key, and is never reserved. `capacity/framework_results.py` store
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from raftd.jobs.auth import permissions
 from raftd.jobs.capacity import admission, framework_results, released_clients, request_costs
 from raftd.jobs.capacity.request_costs import Cost
@@ -24,6 +26,13 @@ def store_result_record(
     queue: Queue, session: AnySession, record: o.StoreResultRecord
 ) -> r.OperationReply:
     """Store a record. If a job has its key, such as an unconverted record, reply as to a put."""
+    if record.replaces_id:
+        old = unique_keys.read_unique_job(queue, record.tube, record.key, queue.now_ms)
+        if old is not None and old.id == record.replaces_id:
+            overwrite = replace(record, if_absent=False, replaces_id=0)
+            reply = store_result_record(queue, session, overwrite)
+            is_stored = isinstance(reply, r.ResultRecordStored | r.InsertedMany)
+            return r.ResultRecordStored(is_new=True) if is_stored else reply
     put = released_clients.to_put(record)
     assert put.unique is not None
     cost = request_costs.of_put(queue, put, put.tubes)

@@ -134,6 +134,15 @@ def test_replaced_value_has_an_event_that_ends_the_waits_for_its_id():
     assert ids == [old, new] != [new, new]
 
 
+def test_record_is_replaced_only_if_it_has_the_expected_id():
+    queue = Tenants()
+    old, other = (queue.perform(value(key)).first for key in ("key", "other"))
+    for id, body, is_stored in (other, b"1", False), (old, b"2", True), (old, b"3", False):
+        record = o.StoreResultRecord(RESULTS, "key", body, if_absent=True, replaces_id=id)
+        assert queue.perform(record) == r.ResultRecordStored(is_stored)
+    assert (queue.read("key"), queue.read("other")) == (b"2", b"v")
+
+
 def test_values_have_one_owner_until_the_cluster_has_users():
     queue = Queue()
     queue.do(c.LogIn(1, Login("node", "node 1")), c.Perform(1, value("key")))

@@ -39,6 +39,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.levels import (
     OPERATIONS_LEVEL,
+    RECORD_SWAP_LEVEL,
     TRACKING_LEVEL,
     downgrade,
     required_level,
@@ -251,7 +252,9 @@ class SimSession:
             case "put value" if y % 3 == 0:
                 self._request(workflows.choose_task(Random(x), tube, self._make_body(x)))
             case "put value":
-                self._request(workflows.choose_record(Random(x), self._make_body(x)))
+                can_replace = self._jobs and self._level >= RECORD_SWAP_LEVEL
+                old_id = self._choose_job(z % 3) if can_replace else 0
+                self._request(workflows.choose_record(Random(x), self._make_body(x), old_id))
             case "wait for value":
                 after = self._choose_job(x) if self._jobs and y % 2 else 0
                 self._wait((*workflows.choose_key(Random(x)), after), z)

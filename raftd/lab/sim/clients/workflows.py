@@ -82,14 +82,14 @@ def choose_key(random: Random) -> tuple[str, str]:
     return tube, f"{kind}{random.randrange(4)}"
 
 
-def choose_record(random: Random, body: bytes) -> o.Put | o.StoreResultRecord:
+def choose_record(random: Random, body: bytes, replaces_id: int = 0) -> o.Put | o.StoreResultRecord:
     """Return the operation with which a new or a released client stores a result record."""
     (tube, key), replaces = choose_key(random), random.random() < 0.7
     ttl_ms = random.choice((2_000, 600_000))
     if random.random() < 0.4:
         set_name = random.choice(("", "", "", "chord-unlock-0", "other"))
         return o.StoreResultRecord(
-            tube, key, body, ttl_ms, not replaces, random.random() < 0.7, set_name
+            tube, key, body, ttl_ms, not replaces, random.random() < 0.7, set_name, replaces_id
         )
     return o.Put(
         tube,

@@ -139,7 +139,13 @@ def _check_old_put(model: Model, key: Key, cost: RequestCost) -> Refusal:
 def store_result_record(
     model: Model, key: Key, tube: str, name: str, body: bytes, *fields: Any
 ) -> list[Any]:
-    ttl_ms, if_absent, is_final, set_name = fields
+    ttl_ms, if_absent, is_final, set_name, *replaces_id = fields
+    old = budgets.find_record(model, tube, name)
+    if old is None or old["deadline"] <= model.now_ms:
+        old = policies.find_unique_job(model, tube, name)
+    if old is not None and old["id"] in replaces_id:
+        reply = store_result_record(model, key, tube, name, body, ttl_ms, False, is_final, set_name)
+        return [_RECORD_STORED, True] if reply[0] in (_RECORD_STORED, _INSERTED_MANY) else reply
     unique = [name, False, 0, not if_absent, 0]
     put = PutFields(tube, [(0, RECORD_DELAY_MS, 0, body)], unique=unique, ttl_ms=ttl_ms)
     if policies.find_unique_job(model, tube, name) is not None:

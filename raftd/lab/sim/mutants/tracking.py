@@ -118,6 +118,17 @@ def _wait_misses_a_stored_value(original: Any) -> Any:
     return lambda self: (id for id in original(self) if isinstance(id, int))
 
 
+@mutant("value with another id replaced", operation_table, "TRANSITIONS", focus=_RECORDS)
+def _value_with_another_id_replaced(original: Any) -> Any:
+    def store_result_record(
+        original: Any, queue: Queue, session: Any, value: o.StoreResultRecord
+    ) -> Any:
+        if_absent = value.if_absent and not value.replaces_id
+        return original(queue, session, replace(value, if_absent=if_absent))
+
+    return replace_transition(original, store_result_record, o.StoreResultRecord)
+
+
 @mutant("value replaced despite if_absent", operation_table, "TRANSITIONS", focus=_RECORDS)
 def _value_replaced_despite_if_absent(original: Any) -> Any:
     def store_result_record(
