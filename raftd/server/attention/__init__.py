@@ -11,6 +11,6 @@ of the alerts. A case that crosses such a threshold without evident harm is ther
 which the alert selects.
 
 Read `symptoms.py`, then `progress.py` for the rules about jobs that do not finish, and `rules.py`
-for the other rules. Each rule states the harm to jobs. `concerns.py` applies the rules to
-everything, and ranks the results by that harm.
+and `silent_workers.py` for the other rules. Each rule states the harm to jobs. `concerns.py`
+applies the rules to everything, and ranks the results by that harm.
 """

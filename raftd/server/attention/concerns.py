@@ -8,7 +8,7 @@ permissions.
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Generator, Iterator, Mapping
 from itertools import islice
 from math import inf
@@ -39,6 +39,7 @@ from raftd.server.attention.rules import (
     check_schedule,
     check_totals,
 )
+from raftd.server.attention.silent_workers import SilentWorkers
 from raftd.server.attention.symptoms import Harm, Symptom
 from raftd.server.auth.read_permissions import EVERY_TUBE, Permissions, PermissionsGetter
 from raftd.server.runtime.deferreds import run_in_slices
@@ -97,6 +98,7 @@ class Attention:
         self._wall_s = wall_s
         self._schedules: dict[str, _ScheduleCounts] = {}
         self._totals: deque[Totals] = deque(maxlen=TOTALS_PERIOD_S // SAMPLE_INTERVAL_S + 1)
+        self._silent = SilentWorkers()
         #: The ranks of the tubes with symptoms in sorted runs, or None if they are not known.
         self._ranks: list[list[_Rank]] | None = None
         self._is_scanning = False
@@ -112,6 +114,7 @@ class Attention:
         """Note how the state changes. Call this every `SAMPLE_INTERVAL_S`, even without viewers."""
         self._observe_totals()
         self._observe_schedules()
+        self._silent.observe(self._node.machine, self._clock.seconds())
 
     def _observe_totals(self) -> None:
         node, counts = self._node, self._node.machine.counts
@@ -175,11 +178,13 @@ class Attention:
         return [*tubes, *(name for name in troubled if name not in tubes)]
 
     def _find_running(self) -> Generator[None, None, float]:
-        """Find the oldest reservation of each tube in slices. Return the CPU time in seconds.
+        """Find each tube's oldest reservation and the jobs of silent workers, in slices.
 
-        Only the timers list all reservations: an index would slow down every job.
+        Return the CPU time in seconds. Only the timers list all reservations: an index would slow
+        down every job.
         """
         running: dict[str, tuple[int, int]] = {}
+        held: defaultdict[str, Counter[int]] = defaultdict(Counter)
         after: tuple[object, ...] = ()
         missing, spent_s = self._node.machine.counts.reserved, 0.0
         while missing > 0:
@@ -191,11 +196,13 @@ class Attention:
                     job, missing = machine.jobs[cast(int, id)], missing - 1
                     key = job.token, job.id
                     running[job.tube.name] = min(key, running.get(job.tube.name, key))
+                    if (session := self._silent.find_overdue(job)) is not None:
+                        held[job.tube.name][session] += 1
             spent_s += time.thread_time() - began_s
             if len(found) < _TIMERS_PER_SLICE:
                 break
             after = (*found[-1], None)
-        self._running = running
+        self._running, self._silent.held = running, held
         return spent_s
 
     def _rank_tubes(self, names: Iterator[str], until_s: float) -> tuple[list[_Rank], bool]:
@@ -218,6 +225,8 @@ class Attention:
         free_bytes = limit_bytes - machine.usage.queue_bytes if limit_bytes else None
         running = self._get_running(name)
         found = TubeExamination(machine, history, tube, now_ms, free_bytes, running).find_symptoms()
+        if (silent := self._silent.check(machine, tube)) is not None:
+            found.append(silent)
         return _sort_by_harm(found)
 
     @property

@@ -27,6 +27,7 @@ Kind = Literal[
     "growing",
     "late",
     "stuck",
+    "silent",
     "schedule",
     "dead",
     "draining",

@@ -20,6 +20,7 @@ const KINDS = {
   lost: ["Jobs lost", "history", "Show the history"],
   late: ["Long wait", "history", "Show the times"],
   stuck: ["Stuck job", "history", "Show the history"],
+  silent: ["Silent worker"],
   slow: ["Slow", "history", "Show the times"],
   growing: ["Growing", "history", "Show the history"],
   schedule: ["Missed runs"],
@@ -58,6 +59,7 @@ function locate({ subject, name, symptoms: [worst] }) {
   if (subject === "node") return [`Node ${name}`, "#/nodes", "Show the nodes"];
   if (subject === "cluster") return [`Cluster ${name}`, "#/tubes", "Show the tubes"];
   if (subject === "schedule") return [`Schedule ${name}`, "#/schedules", "Show the schedules"];
+  if (worst.kind === "silent") return [name, "#/workers", "Show the workers"];
   const [, section, text] = KINDS[worst.kind];
   return [name, `${tubeAddress(name)}/${section}`, text];
 }
