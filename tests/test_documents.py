@@ -7,7 +7,7 @@ import re
 
 from raftd.cli.docs import find_pages, read_section, split_sections
 from tests.paths import ROOT
-from tests.released.versions import RELEASED
+from tests.released.versions import RELEASES
 
 TREES = ("raftd", "docs", "conf", "twisted_plugins")
 #: The path of a document, then the title of a section in it: "docs/http.md: Errors".
@@ -79,8 +79,8 @@ def test_pages_for_users_cite_feature_levels_only_in_the_notes_on_versions():
 
 def test_upgrade_table_lists_each_released_version():
     text = read_section("versions")
-    rows = re.findall(r"^\| [\d.]+ \| (\w+) \| (\d+) \|", text, re.MULTILINE)
-    assert {int(level): commit for commit, level in rows} == RELEASED
+    rows = re.findall(r"^\| ([\d.]+) \| (\w+) \| (\d+) \|", text, re.MULTILINE)
+    assert [(version, commit, int(level)) for version, commit, level in rows] == RELEASES[::-1]
 
 
 def test_nothing_advises_installing_raftd_by_its_name():

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftd.cli.docs import docs, find_pages, read_moved, split_sections
-from tests.released.versions import RELEASED, extract_source
+from tests.released.versions import RELEASES, extract_source
 
 
 def run(*arguments: str):
@@ -52,9 +52,9 @@ FIRST_LEVEL_WITH_COMMAND = 8
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("level", RELEASED)
-def test_names_of_released_versions_are_accepted(level, tmp_path):
-    source, names = extract_source(level, tmp_path, "raftd", "docs", "conf", "README.md"), set()
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_names_of_released_versions_are_accepted(release, tmp_path):
+    source, names = extract_source(release, tmp_path, "raftd", "docs", "conf", "README.md"), set()
     for path in (
         path for path in source.rglob("*") if path.suffix in (".py", ".md", ".yml", ".js")
     ):
@@ -62,7 +62,7 @@ def test_names_of_released_versions_are_accepted(level, tmp_path):
         names.update(re.findall(r"`raftd docs ([a-z-]+) ?([a-z -]*)`", text))
         names.update(re.findall(r"([a-z-]+)\.md#([\w-]+)", text))
         if path.suffix == ".md" and path.parent != source:
-            anchors = split_sections(text) if level >= FIRST_LEVEL_WITH_COMMAND else [""]
+            anchors = split_sections(text) if release.level >= FIRST_LEVEL_WITH_COMMAND else [""]
             names.update((path.stem, anchor) for anchor in anchors)
     assert names
     assert sorted(name for name in names if run(*name).exit_code) == []

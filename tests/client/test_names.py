@@ -15,7 +15,7 @@ import raftd.client
 import raftd.client.errors
 import raftd.work
 from tests.client.core.harness import job
-from tests.released.versions import find_package
+from tests.released.versions import RELEASED, find_package
 
 #: Prints all public attributes of the exported classes, without any exceptions.
 LIST_ATTRIBUTES = """
@@ -55,7 +55,7 @@ def test_key_of_a_job_is_its_id_and_token(name):
 @pytest.mark.extended
 def test_all_class_attributes_of_level_6_exist():
     command = [sys.executable, "-c", LIST_ATTRIBUTES]
-    names = subprocess.check_output(command, cwd=find_package(6), text=True).split()
+    names = subprocess.check_output(command, cwd=find_package(RELEASED[6]), text=True).split()
     assert "client.Job.key" in names
     for name in names:
         attrgetter(name)(raftd)

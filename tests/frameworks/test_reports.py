@@ -18,7 +18,7 @@ from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.harness import url
 from tests.frameworks.harness import CeleryWorker
 from tests.paths import ROOT
-from tests.released.versions import find_package
+from tests.released.versions import RELEASED, find_package
 
 celery = pytest.importorskip("celery", reason="requires pip install '.[celery]'")
 dramatiq = pytest.importorskip("dramatiq", reason="requires pip install '.[dramatiq]'")
@@ -201,7 +201,7 @@ def test_taskiq(cluster, ack_time):
 
 @pytest.mark.parametrize("ack_time", ["when_received", "when_saved"])
 def test_released_node_deletes_jobs_with_reports(tmp_path, monkeypatch, ack_time):
-    source = find_package(TRACKING_LEVEL)
+    source = find_package(RELEASED[TRACKING_LEVEL])
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(map(str, (source, ROOT))))
     (tmp_path / "ran").touch()
     with LocalCluster(tmp_path, 1) as cluster, Client(url(cluster)) as client:

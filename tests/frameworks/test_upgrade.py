@@ -45,7 +45,7 @@ def read_status(cluster):
 
 @pytest.mark.parametrize("level", LEVELS)
 def test_released_workers_and_results_outlast_an_upgrade(tmp_path, monkeypatch, level):
-    source = find_package(level)
+    source = find_package(RELEASED[level])
     released, current = os.pathsep.join(map(str, (source, ROOT))), str(ROOT)
 
     def run(path, *arguments):

@@ -15,14 +15,12 @@ from tests.processes.harness import ProcessCluster
 from tests.processes.mixed_cluster import make_environment
 from tests.released.record_program import VARIANTS, find_recorded, run_program
 from tests.released.structs import is_compatible
-from tests.released.versions import RELEASED, find_package
+from tests.released.versions import RELEASES, find_package, releases_since
 
 pytestmark = pytest.mark.load
 
-#: The released levels that have Python clients.
-CLIENT_LEVELS = [6, 7, 8, 9, 10, 11]
-#: The version number of each released level.
-VERSIONS = {1: "0.1.0", 6: "0.1.0", 7: "0.2.0", 8: "0.3.0", 9: "0.4.0", 10: "0.5.0", 11: "0.6.0"}
+#: The releases that have Python clients.
+WITH_CLIENTS = releases_since(6)
 
 
 class SourceCluster(ProcessCluster):
@@ -52,12 +50,12 @@ class SourceCluster(ProcessCluster):
         return result.stdout
 
 
-@pytest.mark.parametrize("level", RELEASED)
-def test_current_commands_work_with_a_released_node(tmp_path, level):
-    source = find_package(level)
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_current_commands_work_with_a_released_node(tmp_path, release):
+    source, level = find_package(release), release.level
     with SourceCluster(tmp_path, source) as cluster:
         cluster.leader()
-        assert f"{VERSIONS[level]} ({level})" in cluster.run(ROOT, "status")
+        assert f"{release.version} ({level})" in cluster.run(ROOT, "status")
         for options in ("", " --config cluster.yaml"):
             (row,) = json.loads(cluster.run(ROOT, f"status --json{options}"))
             status = row["status"]
@@ -69,9 +67,9 @@ def test_current_commands_work_with_a_released_node(tmp_path, level):
         assert "refused" not in cluster.log(1)
 
 
-@pytest.mark.parametrize("level", CLIENT_LEVELS)
-def test_released_commands_work_with_a_current_node(tmp_path, monkeypatch, level):
-    source = find_package(level)
+@pytest.mark.parametrize("release", WITH_CLIENTS, ids=str)
+def test_released_commands_work_with_a_current_node(tmp_path, monkeypatch, release):
+    source = find_package(release)
     with SourceCluster(tmp_path) as cluster:
         cluster.leader()
 
@@ -119,15 +117,15 @@ CORRECTIONS = {
         ("asyncio", "current", "released"),
     ],
 )
-@pytest.mark.parametrize("level", CLIENT_LEVELS)
-def test_released_program_gets_the_same_results(tmp_path, level, variant, client, node):
+@pytest.mark.parametrize("release", WITH_CLIENTS, ids=str)
+def test_released_program_gets_the_same_results(tmp_path, release, variant, client, node):
     sources = {"current": ROOT}
     if "released" in (client, node):
-        sources["released"] = find_package(level)
+        sources["released"] = find_package(release)
     with SourceCluster(tmp_path, sources[node]) as cluster:
         url = "raftd://{}:{}".format(*cluster.address(1, "client"))
-        output = run_program(sys.executable, level, variant, url, str(sources[client]))
-    recorded = find_recorded(level, variant).read_text()
+        output = run_program(sys.executable, release.level, variant, url, str(sources[client]))
+    recorded = find_recorded(release, variant).read_text()
     current, released = (
         [json.loads(line) for line in text.splitlines()] for text in (output, recorded)
     )

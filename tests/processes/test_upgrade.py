@@ -15,10 +15,10 @@ from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import wait_for
 from tests.cli.harness import run
 from tests.processes.mixed_cluster import BODY, MixedCluster
-from tests.released.versions import RELEASED, find_package
+from tests.released.versions import RELEASED, find_package, releases_since
 
-#: Feature levels of the versions from which a rolling upgrade is supported.
-ROLLING_LEVELS = [level for level in RELEASED if level >= 6]
+#: The releases from which a rolling upgrade is supported.
+ROLLING = releases_since(6)
 MAX_PAUSE_S = 10.0
 
 
@@ -46,9 +46,9 @@ class Producer(threading.Thread):
 
 
 @pytest.mark.load
-@pytest.mark.parametrize("level", ROLLING_LEVELS)
-def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, level):
-    released = find_package(level)
+@pytest.mark.parametrize("release", ROLLING, ids=str)
+def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, release):
+    released = find_package(release)
     jobs = ClientWorkload(pause_s=0.02)
     with MixedCluster(tmp_path, released) as cluster:
         cluster.leader()
@@ -74,7 +74,7 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, level):
             (2, False),
         ]:
             cluster.replace(node, is_released)
-            assert levels() == {level}
+            assert levels() == {release.level}
         cluster.replace(1, False)
         wait_for(lambda: levels() == {FEATURE_LEVEL}, description="the new feature level")
         scrubbed = run("scrub", "--json", "--url", url)
@@ -108,7 +108,7 @@ def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path):
     def connect(node):
         return Client("raftd://{}:{}".format(*cluster.address(node, "client")))
 
-    cluster = MixedCluster(tmp_path, find_package(6))
+    cluster = MixedCluster(tmp_path, find_package(RELEASED[6]))
     cluster.is_released |= {1: False, 2: False}
     with cluster:
         cluster.leader()
@@ -122,7 +122,7 @@ def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path):
 
 @pytest.mark.load
 def test_cluster_of_the_first_release_is_upgraded_by_a_full_restart(tmp_path):
-    source = find_package(1)
+    source = find_package(RELEASED[1])
     with MixedCluster(tmp_path, source) as cluster:
         cluster.leader()
         client = cluster.client(1)

@@ -162,7 +162,7 @@ class UpgradedCluster(OperatedCluster):
 
 @pytest.fixture
 def old_cluster(tmp_path):
-    source = find_package(UpgradedCluster.level)
+    source = find_package(RELEASED[UpgradedCluster.level])
     with UpgradedCluster(tmp_path, source) as cluster:
         yield cluster
 

@@ -106,9 +106,16 @@ def _run_in_twisted(tree, names):
         results[0].raiseException()
 
 
+def _yields_outside_functions(node):
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        return False
+    children = ast.iter_child_nodes(node)
+    return isinstance(node, ast.Yield) or any(map(_yields_outside_functions, children))
+
+
 def _run(source, names):
     tree = _limit_loops(ast.parse(source))
-    if any(isinstance(node, ast.Yield) for node in ast.walk(tree)):
+    if _yields_outside_functions(tree):
         _run_in_twisted(tree, names)
         return
     code = compile(tree, "<example>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

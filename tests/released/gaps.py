@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tests.released.versions import RECORDED
+from tests.released.versions import RECORDED, RELEASED, Release
 
 
 class Gap(NamedTuple):
@@ -27,18 +27,18 @@ GAPS = [
 ]
 
 
-def find_lost(level: int, kind: str, current: set[str]) -> set[str]:
+def find_lost(release: Release, kind: str, current: set[str]) -> set[str]:
     """Return the released items that `current` lacks, excluding known gaps."""
     return {
         item
-        for item in read_items(level, kind) - current
-        if not (level == 1 and any(gap.has(kind, item) for gap in GAPS))
+        for item in read_items(release, kind) - current
+        if not (release.level == 1 and any(gap.has(kind, item) for gap in GAPS))
     }
 
 
 def find_closed(kind: str, current: set[str]) -> list[str]:
     """Return the gaps whose items have all been restored."""
-    missing = read_items(1, kind) - current
+    missing = read_items(RELEASED[1], kind) - current
     return [
         gap.item
         for gap in GAPS
@@ -46,5 +46,5 @@ def find_closed(kind: str, current: set[str]) -> list[str]:
     ]
 
 
-def read_items(level: int, kind: str) -> set[str]:
-    return {*(RECORDED / f"level-{level}/{kind}.txt").read_text().splitlines()}
+def read_items(release: Release, kind: str) -> set[str]:
+    return {*(RECORDED / f"{release}/{kind}.txt").read_text().splitlines()}

@@ -1,10 +1,10 @@
 """Record the stored data of a released version, and the replies of its interfaces.
 
-    python -m tests.released.make_data 6
+    python -m tests.released.make_data 0.7.0-level-11
 
 starts a node of that version on loopback, fills it, sends requests, and writes two files to
-`recorded`: `level-6.tar.xz` (the data directory with a snapshot and the log after it, a backup and
-an encrypted backup) and `level-6.json` (each request and its reply).
+`recorded`: `NAME.tar.xz` (the data directory with a snapshot and the log after it, a backup and
+an encrypted backup) and `NAME.json` (each request and its reply).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import yaml
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.released.fill import fill_after_snapshot, fill_queue, hold_connections
 from tests.released.node_requests import Node, call, find_json_keys, send
-from tests.released.versions import RECORDED, RELEASED, installed
+from tests.released.versions import RECORDED, RELEASED, RELEASES, Release, find_release, installed
 
 CLUSTER = "released"
 #: The log keeps this address, and clients may try it: no node but this one listens there.
@@ -210,8 +210,9 @@ def run_node_command(version: Released, command: str) -> str:
     return version.run("raftd", *command.split(), *where)
 
 
-def make(level: int) -> None:
-    with installed(level) as programs, TemporaryDirectory() as directory:
+def make(release: Release) -> None:
+    level = release.level
+    with installed(release) as programs, TemporaryDirectory() as directory:
         place = Path(directory)
         version = Released(programs, place)
         process = version.start()
@@ -242,23 +243,23 @@ def make(level: int) -> None:
             (place / "passphrase").write_text(f"{PASSPHRASE}\n")
             version.run("raftd", *backup, "encrypted.raftd", "--passphrase-file", "passphrase")
             stored += ["encrypted.raftd", "passphrase"]
-        with tarfile.open(RECORDED / f"level-{level}.tar.xz", "w:xz") as archive:
+        with tarfile.open(RECORDED / f"{release}.tar.xz", "w:xz") as archive:
             for name in stored:
                 archive.add(place / name, name)
-        write_replies(level, {"token": version.node.token, "worker": version.worker, **replies})
+        write_replies(release, {"token": version.node.token, "worker": version.worker, **replies})
 
 
-def write_replies(level: int, replies: dict[str, Any]) -> None:
+def write_replies(release: Release, replies: dict[str, Any]) -> None:
     """Write a request and its reply on each line, and the list of all keys in JSON."""
     keys = sorted(find_json_keys(replies))
-    (RECORDED / f"level-{level}/json.txt").write_text("".join(f"{key}\n" for key in keys))
+    (RECORDED / f"{release}/json.txt").write_text("".join(f"{key}\n" for key in keys))
     lines = [f"{json.dumps(request)}: {json.dumps(reply)}" for request, reply in replies.items()]
-    (RECORDED / f"level-{level}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    (RECORDED / f"{release}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("level", type=int, choices=sorted(RELEASED))
-    make(parser.parse_args().level)
+    parser.add_argument("release", choices=list(map(str, RELEASES)))
+    make(find_release(parser.parse_args().release))

@@ -1,6 +1,6 @@
-"""Record what `program.py` prints with the clients and a node of a released feature level.
+"""Record what `program.py` prints with the clients and a node of a released version.
 
-python -m tests.released.record_program 7
+python -m tests.released.record_program 0.7.0-level-11
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.released.make_data import Released
-from tests.released.versions import RECORDED, installed
+from tests.released.versions import RECORDED, Release, find_release, installed
 
 PROGRAM = Path(__file__).with_name("program.py")
 #: The client that the program uses.
@@ -21,8 +21,8 @@ VARIANTS = ("blocking", "asyncio", "twisted")
 _TIMEOUT_S = 60
 
 
-def find_recorded(level: int, variant: str) -> Path:
-    return RECORDED / f"level-{level}/program-{variant}.txt"
+def find_recorded(release: Release, variant: str) -> Path:
+    return RECORDED / f"{release}/program-{variant}.txt"
 
 
 def run_program(python: str, level: int, variant: str, url: str, source: str = "") -> str:
@@ -41,19 +41,21 @@ def run_program(python: str, level: int, variant: str, url: str, source: str = "
     return done.stdout
 
 
-def record(level: int) -> None:
-    with installed(level) as programs:
+def record(release: Release) -> None:
+    with installed(release) as programs:
         for variant in VARIANTS:
             with TemporaryDirectory() as directory:
                 version = Released(programs, Path(directory))
                 node = version.start()
                 try:
-                    output = run_program(version.program("python"), level, variant, version.url)
+                    output = run_program(
+                        version.program("python"), release.level, variant, version.url
+                    )
                 finally:
                     node.terminate()
                     node.wait()
-            find_recorded(level, variant).write_text(output)
+            find_recorded(release, variant).write_text(output)
 
 
 if __name__ == "__main__":
-    record(int(sys.argv[1]))
+    record(find_release(sys.argv[1]))

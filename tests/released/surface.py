@@ -1,8 +1,8 @@
 """Lists of the public interfaces of a version, one item per line.
 
-    python -m tests.released.surface
+    python -m tests.released.surface 0.7.0-level-11
 
-installs the released versions and writes their lists to `recorded/level-N`. `collect` inspects the
+installs that release and writes its lists to a directory in `recorded`. `collect` inspects the
 code of the version that runs it. An item names something that a program can pass or read ("raftd
 peek --state buried"): a new feature adds items, and a change that breaks a program removes one.
 """
@@ -17,7 +17,9 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import is_dataclass
 from importlib import import_module
+from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
@@ -34,8 +36,11 @@ _RETURNED = (
     *("Step", "Finished", "OnlyOne", "TubePolicy"),
 )
 
-#: Attributes that the modules of `raftd.client` share, without a meaning for programs.
-_INTERNAL = {"core", "core_type"}
+#: Attributes that raftd's own modules share, without a meaning for programs.
+_INTERNAL = {
+    *("core", "core_type", "create_handler", "enter_lifespan", "list_handlers"),
+    *("prepare_cluster", "test_url"),
+}
 
 Known = Iterable[str]
 
@@ -185,7 +190,15 @@ def _is_accepted(key: str, value: object) -> bool:
 
 
 def python(known: Known) -> Iterator[str]:
-    """Yield names, members, parameters and defaults of `raftd.client` and `raftd.work`."""
+    """Yield names, members, parameters and defaults of the packages for applications."""
+    for package in ("raftd.tasks", "raftd.testing"):
+        module = import_module(package) if find_spec(package) else None
+        for name in getattr(module, "__all__", ()):
+            yield (path := f"{package}.{name}")
+            if inspect.isclass(value := getattr(module, name)):
+                yield from _members(value, path, name == "App")
+            else:
+                yield from _signature(value, path)
     client = import_module("raftd.client")
     listed = [getattr(client, name, ()) for name in ("_MODULES", "_ERRORS", "__all__")]
     names = {name for names in listed for name in names}
@@ -218,11 +231,11 @@ def _members(kind: type[Any], path: str, has_constructor: bool) -> Iterator[str]
         yield f"{path}[{place}] is {name}"
     for base in [base for base in kind.__mro__ if base.__module__.startswith("raftd.")]:
         attributes = {*inspect.get_annotations(base)}
-        if inspect.isfunction(base.__dict__.get("__init__")):
+        if inspect.isfunction(base.__dict__.get("__init__")) and not is_dataclass(base):
             attributes |= {*re.findall(r"self\.(\w+)\b.* = ", inspect.getsource(base.__init__))}
         for name, member in base.__dict__.items():
             if inspect.isfunction(member):
-                if name[0] != "_" or name in _USED_BY_SYNTAX:
+                if (name[0] != "_" and name not in _INTERNAL) or name in _USED_BY_SYNTAX:
                     yield f"{path}.{name}"
                     yield from _signature(member, f"{path}.{name}", 1)
             else:
@@ -505,19 +518,17 @@ def write(directory: Path) -> None:
         (directory / f"{kind}.txt").write_text("".join(f"{item}\n" for item in items))
 
 
-def write_released() -> None:
-    """Run this file in the environment of each released version."""
-    from tests.released.versions import RECORDED, RELEASED, installed
+def write_released(name: str) -> None:
+    """Run this file in the environment of a released version."""
+    from tests.released.versions import RECORDED, find_release, installed
 
-    for level in RELEASED:
-        with installed(level) as programs:
-            directory = str(RECORDED / f"level-{level}")
-            python = [str(programs / "python"), "-I", __file__, directory]
-            subprocess.run(python, check=True)
+    with installed(find_release(name)) as programs:
+        python = [str(programs / "python"), "-I", __file__, str(RECORDED / name)]
+        subprocess.run(python, check=True)
 
 
 if __name__ == "__main__":
-    if len(sys.argv) > 1:
-        write(Path(sys.argv[1]))
+    if __package__:
+        write_released(sys.argv[1])
     else:
-        write_released()
+        write(Path(sys.argv[1]))

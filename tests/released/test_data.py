@@ -36,7 +36,7 @@ from tests.released.fill import CENTURY_S, LARGE_BODY, STORED_VALUES
 from tests.released.gaps import find_closed, find_lost
 from tests.released.make_data import CLUSTER, OPERATE, PASSPHRASE
 from tests.released.node_requests import Node, find_json_keys, read_output, send
-from tests.released.versions import RECORDED, RELEASED
+from tests.released.versions import RECORDED, RELEASED, RELEASES, releases_since
 
 #: Values that differ between processes, and texts for people.
 EXCLUDED = {
@@ -130,13 +130,13 @@ def named(value, like):
 class Version:
     """The stored data of a released version, and its replies."""
 
-    def __init__(self, level, directory):
-        self.level = level
+    def __init__(self, release, directory):
+        self.release, self.level = release, release.level
         self.directory = directory
-        with tarfile.open(RECORDED / f"level-{level}.tar.xz") as stored:
+        with tarfile.open(RECORDED / f"{release}.tar.xz") as stored:
             stored.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
             stored.extractall(directory)
-        self.replies = json.loads((RECORDED / f"level-{level}.json").read_text())
+        self.replies = json.loads((RECORDED / f"{release}.json").read_text())
         self.current = {}  # replies of the current code
         self.token, self.worker = self.replies.pop("token"), self.replies.pop("worker", "")
         line, client, peer, http = free_ports(4)
@@ -249,7 +249,7 @@ class Version:
         assert self.send("GET /v1/tubes/large/next")[1]["body"] == LARGE_BODY.decode()
 
 
-@pytest.fixture(params=RELEASED)
+@pytest.fixture(params=RELEASES, ids=str)
 def version(request, tmp_path, monkeypatch):
     monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)  # only the main thread can
     return Version(request.param, tmp_path)
@@ -270,9 +270,10 @@ def test_comparison_reports_a_missing_field_of_the_client_protocol():
 @pytest.mark.parametrize(
     "version",
     [
-        pytest.param(level, marks=() if level == max(RELEASED) else pytest.mark.extended)
-        for level in RELEASED
+        pytest.param(release, marks=() if release == RELEASES[-1] else pytest.mark.extended)
+        for release in RELEASES
     ],
+    ids=str,
     indirect=True,
 )
 @pytest_twisted.ensureDeferred
@@ -286,7 +287,7 @@ async def test_a_data_directory_opens_with_all_data(version):
         found += await deferToThread(version.compare, requests)
         await deferToThread(version.check_stored_values)
     keys = find_json_keys(version.current)
-    found += [f"{key} is missing" for key in sorted(find_lost(version.level, "json", keys))]
+    found += [f"{key} is missing" for key in sorted(find_lost(version.release, "json", keys))]
     if version.level == 1:
         found += [f"remove {key} from recorded/gaps.txt" for key in find_closed("json", keys)]
     assert not found, "\n".join(found)
@@ -319,19 +320,10 @@ def test_a_snapshot_is_loaded_with_all_data(version):
 @pytest.mark.parametrize(
     ("version", "name"),
     [
-        (1, "backup"),
-        (6, "backup"),
-        (6, "encrypted"),
-        (7, "encrypted"),
-        (8, "backup"),
-        (8, "encrypted"),
-        (9, "backup"),
-        (9, "encrypted"),
-        (10, "backup"),
-        (10, "encrypted"),
-        (11, "backup"),
-        (11, "encrypted"),
+        (RELEASED[1], "backup"),
+        *((release, name) for release in releases_since(6) for name in ("backup", "encrypted")),
     ],
+    ids=str,
     indirect=["version"],
 )
 @pytest_twisted.ensureDeferred

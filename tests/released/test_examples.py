@@ -17,7 +17,7 @@ import yaml
 from raftd.testing.local_cluster import LocalCluster
 from tests.client.harness import url
 from tests.paths import ROOT
-from tests.released.versions import RELEASED, extract_source
+from tests.released.versions import RELEASES, extract_source, releases_since
 
 RUNNER = Path(__file__).with_name("example_runner.py")
 #: A fenced block with its language, or an indented block.
@@ -70,9 +70,9 @@ def run(program, directory, examples="", address=""):
     return done.stdout
 
 
-@pytest.mark.parametrize("level", RELEASED)
-def test_examples_in_released_pages(tmp_path, tmp_path_factory, level):
-    source = extract_source(level, tmp_path_factory.mktemp("released"), "README.md", "docs")
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_examples_in_released_pages(tmp_path, tmp_path_factory, release):
+    source = extract_source(release, tmp_path_factory.mktemp("released"), "README.md", "docs")
     pages = {page: list(find_examples(page.read_text())) for page in sorted(source.rglob("*.md"))}
     assert pages[source / "README.md"]
     with LocalCluster(tmp_path, 1) as cluster:
@@ -85,8 +85,8 @@ def test_examples_in_released_pages(tmp_path, tmp_path_factory, level):
                 run(RUNNER, tmp_path_factory.mktemp(page.stem), json.dumps(local), url(cluster))
 
 
-@pytest.mark.parametrize("level", [level for level in RELEASED if level >= 7])
-def test_released_celery_example(tmp_path, level):
-    documents = extract_source(level, tmp_path, "docs") / "docs"
+@pytest.mark.parametrize("release", releases_since(7), ids=str)
+def test_released_celery_example(tmp_path, release):
+    documents = extract_source(release, tmp_path, "docs") / "docs"
     (example,) = documents.glob("*.py")
     assert run(example, documents).endswith("all 10 tasks are done\n")

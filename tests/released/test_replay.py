@@ -19,7 +19,7 @@ from tests.paths import ROOT
 from tests.released.histories import History
 from tests.released.replica import Replica
 from tests.released.structs import is_compatible
-from tests.released.versions import RELEASED, find_package
+from tests.released.versions import RELEASED, RELEASES, find_package
 
 pytestmark = pytest.mark.load
 
@@ -32,9 +32,9 @@ PART_ENTRIES = 40
 
 @pytest.fixture(scope="module")
 def replicas():
-    """The state machine of each release by its level, and the current one."""
-    sources = {level: find_package(level) for level in RELEASED}
-    replicas = {level: Replica(source) for level, source in sources.items()}
+    """The state machine of each release, and the current one."""
+    sources = {release: find_package(release) for release in RELEASES}
+    replicas = {release: Replica(source) for release, source in sources.items()}
     replicas["current"] = Replica(ROOT)
     yield replicas
     for replica in replicas.values():
@@ -92,9 +92,9 @@ def test_entries_apply_as_in_the_release_of_their_level(replicas, level):
         limits, first = history.step_limits, levels.index(level)
         expected, snapshot = [], []
         for each, part in zip(levels[:first], parts, strict=False):
-            expected += replicas[each].run(snapshot, [part], limits)
+            expected += replicas[RELEASED[each]].run(snapshot, [part], limits)
             snapshot = expected[-1][1]
-        expected += replicas[level].run(snapshot, parts[first:], limits)
+        expected += replicas[RELEASED[level]].run(snapshot, parts[first:], limits)
         results = current.run([], parts, limits)
         check_results(results, expected, parts, f"seed {seed}")
 
@@ -105,18 +105,18 @@ def test_entries_apply_as_in_the_release_of_their_level(replicas, level):
             resumed = current.run(results[cut - 1][1], rest, limits)
             assert resumed == results[cut:], f"seed {seed}, after a restart"
             if cut >= first:
-                resumed = replicas[level].run(results[cut - 1][1], rest, limits)
+                resumed = replicas[RELEASED[level]].run(results[cut - 1][1], rest, limits)
                 check_results(results[cut:], resumed, rest, f"seed {seed}, from a current snapshot")
         check_upgrade(current, history, [results[-1][1], expected[-1][1]], f"seed {seed}")
 
 
-@pytest.mark.parametrize("release", list(RELEASED)[1:])
+@pytest.mark.parametrize("release", RELEASES[1:], ids=str)
 def test_nodes_agree_after_an_upgrade_whichever_release_applied_an_entry(replicas, release):
     """During a rolling upgrade, a release applies the entries of earlier levels.
 
     The histories omit level 9, at which nodes with different keys can admit different puts.
     """
-    levels = [level for level in RELEASED if level <= release and level != KEPT_DATA_LEVEL]
+    levels = [level for level in RELEASED if level <= release.level and level != KEPT_DATA_LEVEL]
     for seed in SEEDS:
         history, last = History(seed), levels[-1 - seed % len(levels)]
         parts = [history.generate(each, PART_ENTRIES) for each in choose_levels(seed, last)]

@@ -18,7 +18,7 @@ from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import wait_for
 from tests.client.harness import url
 from tests.processes.mixed_cluster import MixedCluster, make_environment
-from tests.released.versions import REPOSITORY, find_package
+from tests.released.versions import REPOSITORY, find_package, releases_since
 
 pytestmark = pytest.mark.load
 
@@ -78,12 +78,12 @@ def share_results(peers):
         assert reader("get", id) == [0, 1]
 
 
-@pytest.mark.parametrize("level", [8, 9, 10, 11])
-def test_results_and_chords_are_shared_during_a_rolling_upgrade(tmp_path, level):
-    source = find_package(level)
+@pytest.mark.parametrize("release", releases_since(8), ids=str)
+def test_results_and_chords_are_shared_during_a_rolling_upgrade(tmp_path, release):
+    source = find_package(release)
     with MixedCluster(tmp_path, source) as cluster, ExitStack() as stack:
         cluster.leader()
-        wait_for(lambda: has_level(cluster, level), WAIT_S)
+        wait_for(lambda: has_level(cluster, release.level), WAIT_S)
         peers = [stack.enter_context(start_peer(code, cluster)) for code in (source, REPOSITORY)]
         old, new = peers
         share_results(peers)
@@ -101,7 +101,7 @@ def test_results_and_chords_are_shared_during_a_rolling_upgrade(tmp_path, level)
         assert [peer("get", id) for peer in peers for id in chords] == [[0, 1, 2]] * 4
         share_results(peers)
 
-        readers = peers if level >= 9 else [new]  # version 0.3 follows no links
+        readers = peers if release.level >= 9 else [new]  # version 0.3 follows no links
         task, chord = new("send_task"), new("send_chord", 2)
         client.clear("celery", "ready")
         for reader in readers:

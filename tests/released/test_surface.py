@@ -6,20 +6,20 @@ import pytest
 
 from tests.released.gaps import GAPS, find_closed, find_lost, read_items
 from tests.released.surface import KINDS, collect
-from tests.released.versions import RELEASED
+from tests.released.versions import RELEASED, RELEASES
 
 
 @pytest.fixture(scope="module")
 def current():
-    known = {kind: set().union(*(read_items(level, kind) for level in RELEASED)) for kind in KINDS}
+    known = {kind: set().union(*(read_items(each, kind) for each in RELEASES)) for kind in KINDS}
     return {kind: set(items) for kind, items in collect(known).items()}
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("level", RELEASED)
-def test_released_interfaces_still_exist(current, level, kind):
-    lost = find_lost(level, kind, current[kind])
-    assert not lost, f"{kind} of level {level}: {'; '.join(sorted(lost))}"
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_released_interfaces_still_exist(current, release, kind):
+    lost = find_lost(release, kind, current[kind])
+    assert not lost, f"{kind} of {release}: {'; '.join(sorted(lost))}"
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -35,5 +35,5 @@ def test_known_gaps_are_shown(capsys):
         for gap in GAPS:
             print(f"  {gap.kind}: {gap.item} (today: {gap.today})")
     for gap in GAPS:
-        gone = read_items(1, gap.kind) - read_items(6, gap.kind)
+        gone = read_items(RELEASED[1], gap.kind) - read_items(RELEASED[6], gap.kind)
         assert any(gap.has(gap.kind, item) for item in gone), f"level 6 had {gap.item}"

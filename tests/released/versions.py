@@ -10,44 +10,67 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 import pytest
 
 REPOSITORY = Path(__file__).parents[2]
 RECORDED = Path(__file__).parent / "recorded"
 
-#: The commit of each released version, by its feature level.
-RELEASED = {
-    1: "2fb8579",
-    6: "07d7dfe",
-    7: "b07a76e",
-    8: "f36a2f9",
-    9: "b5b0cd3",
-    10: "55e065e",
-    11: "ca79c16",
-}
+
+class Release(NamedTuple):
+    version: str
+    commit: str
+    level: int
+
+    def __str__(self) -> str:
+        """Return the name of the release's files in `recorded`."""
+        return f"{self.version}-level-{self.level}"
 
 
-def find_package(level: int) -> Path:
+RELEASES = [
+    Release("0.1.0", "2fb8579", 1),
+    Release("0.1.0", "07d7dfe", 6),
+    Release("0.2.0", "b07a76e", 7),
+    Release("0.3.0", "f36a2f9", 8),
+    Release("0.4.0", "b5b0cd3", 9),
+    Release("0.5.0", "55e065e", 10),
+    Release("0.6.0", "ca79c16", 11),
+    Release("0.7.0", "98d6c53", 11),
+]
+#: The last release of each feature level.
+RELEASED = {release.level: release for release in RELEASES}
+
+
+def releases_since(level: int) -> list[Release]:
+    return [release for release in RELEASES if release.level >= level]
+
+
+def find_release(name: str) -> Release:
+    """Return the release with a name such as `0.7.0-level-11`."""
+    return {str(release): release for release in RELEASES}[name]
+
+
+def find_package(release: Release) -> Path:
     """Return a directory with the package of a released version, to run with the dependencies of
     this environment. All tests share it, so that its modules are compiled only once."""
-    directory = REPOSITORY / "build/released" / RELEASED[level]
+    directory = REPOSITORY / "build/released" / release.commit
     if not directory.exists():
         directory.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(dir=directory.parent) as temporary:
             (new := Path(temporary, "new")).mkdir()
-            extract_source(level, new, "raftd")
+            extract_source(release, new, "raftd")
             with suppress(OSError):  # another process was faster
                 new.rename(directory)
     return directory
 
 
-def extract_source(level: int, directory: Path, *paths: str) -> Path:
+def extract_source(release: Release, directory: Path, *paths: str) -> Path:
     """Write `paths` of a released version to `directory`, and return it. Skips the test if the git
     history lacks the version."""
     if shutil.which("git") is None:
         pytest.skip("needs git, to read the released version from the history")
-    commit = RELEASED[level]
+    commit = release.commit
     git = ["git", "-C", str(REPOSITORY)]
     if subprocess.run([*git, "cat-file", "-e", commit], capture_output=True).returncode:
         pytest.skip(f"needs commit {commit}: the git history is missing or shallow")
@@ -58,18 +81,18 @@ def extract_source(level: int, directory: Path, *paths: str) -> Path:
 
 
 @contextmanager
-def installed(level: int) -> Iterator[Path]:
+def installed(release: Release) -> Iterator[Path]:
     """Yield the directory of the programs (`raftd`, `python`) of a released version, in a temporary
-    environment, or in `$RAFTD_RELEASED/LEVEL` if that variable is set."""
+    environment, or in `$RAFTD_RELEASED/COMMIT` if that variable is set."""
     if "RAFTD_RELEASED" in os.environ:
-        yield Path(os.environ["RAFTD_RELEASED"], str(level), "bin")
+        yield Path(os.environ["RAFTD_RELEASED"], release.commit, "bin")
         return
     with TemporaryDirectory(prefix="raftd-released-") as directory:
         place = Path(directory)
         source = place / "source"
         source.mkdir()
         archive = subprocess.run(
-            ["git", "archive", RELEASED[level]], cwd=REPOSITORY, stdout=subprocess.PIPE, check=True
+            ["git", "archive", release.commit], cwd=REPOSITORY, stdout=subprocess.PIPE, check=True
         )
         subprocess.run(["tar", "-x", "-C", str(source)], input=archive.stdout, check=True)
         subprocess.run([sys.executable, "-m", "venv", str(place / "venv")], check=True)

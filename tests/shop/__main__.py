@@ -17,7 +17,7 @@ from tempfile import mkdtemp
 
 from raftd.lab.bench.report import pyplot
 from tests.paths import ROOT
-from tests.released.versions import RELEASED, find_package
+from tests.released.versions import RELEASES, find_package
 from tests.shop.conditions import CONDITIONS, LOW_MEMORY_BYTES
 from tests.shop.deployment import Shop
 from tests.shop.soak import SETTINGS, Soak
@@ -54,7 +54,7 @@ def try_conditions(names, arguments):
     directory, started_s = create_directory(), time.monotonic()
     node_source = program_source = ROOT
     if arguments.released or "rolling-upgrade" in names:
-        node_source = find_package(max(RELEASED))
+        node_source = find_package(RELEASES[-1])
         program_source = node_source if arguments.released else ROOT
     random = Random(f"{arguments.seed} {names}")
     settings = {"max_memory_bytes": LOW_MEMORY_BYTES} if "memory-limit" in names else {}
