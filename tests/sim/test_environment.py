@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftd.lab.sim.checks import Violation
+from raftd.lab.sim.checks.log_time import LogTimeCheck
 from raftd.lab.sim.cluster import SimCluster
 from raftd.lab.sim.environment.disk import Disk, DiskSpeed
 from raftd.lab.sim.environment.network import NetworkConditions, SimNetwork
 from raftd.lab.sim.environment.scheduler import NodeClock, Scheduler
 from raftd.lab.sim.plan import draw
 from raftd.lab.sim.simulation import Simulation
+from raftd.node.wall_clock import BootClock
 from raftd.raft.messages import ReadIndex
 from raftd.wire.peer import Forward
 
@@ -39,6 +43,38 @@ def test_fast_clock_is_ahead_and_runs_calls_early():
     scheduler.run(2_000_000)
     assert seen == [800_000]
     assert clock.seconds() == 102.5
+
+
+def test_violation_inside_nested_guards_of_a_node_ends_the_run():
+    def violate():
+        raise Violation("I0")
+
+    simulation = Simulation(draw(1))
+    simulation.start(1)
+    node = simulation.running[1].node
+    with pytest.raises(Violation, match="I0"):
+        node.run_guarded(node.run_guarded, violate)
+
+
+@pytest.mark.parametrize(("rebooted", "is_reported"), [((1,), True), ((1, 2), False)])
+def test_log_time_may_jump_only_if_most_machines_have_rebooted(rebooted, is_reported):
+    """The new leader, node 1, stores its log time before it reports its election."""
+    cluster, check, hour_ms = SimCluster(3), LogTimeCheck(), 3_600_000
+    cluster.boot_clock = lambda node: BootClock("second" if node in rebooted else "first")
+    first_ms = 1_000_000
+
+    def create_process(node, log_ms, boot_id):
+        raft = SimpleNamespace(clock_ms=lambda: log_ms, voters=(1, 2, 3))
+        clocks = SimpleNamespace(boot_id=boot_id, log_ms=log_ms)
+        store = SimpleNamespace(identity=SimpleNamespace(clocks=clocks))
+        return SimpleNamespace(
+            node_id=node, world=cluster, node=SimpleNamespace(raft=raft), store=store
+        )
+
+    running = {node: create_process(node, first_ms, "first") for node in (1, 2, 3)}
+    assert check.find_problem(running[3], running) == ""
+    running[1] = create_process(1, first_ms + hour_ms, "second")
+    assert ("ahead" in check.find_problem(running[1], running)) == is_reported
 
 
 def test_overdue_timer_of_a_suspended_process_can_be_cancelled():

@@ -28,7 +28,9 @@ class LogTimeCheck:
         """Check a new leader's log time. Return a description of the problem, or "" if none."""
         now_us = leader.world.scheduler.now_us
         log_ms = leader.node.raft.clock_ms() or 0
-        ahead_ms = round(log_ms - self._log_ms - (now_us - self._at_us) / US_PER_MS)
+        expected_ms = self._log_ms + (now_us - self._at_us) / US_PER_MS
+        ahead_ms = round(log_ms - expected_ms)
+        slack_ms = _SLACK_MS + _MAX_DRIFT * now_us / US_PER_MS
         is_first = not self._log_ms
         if is_first or ahead_ms > 0:
             self._log_ms, self._at_us = log_ms, now_us
@@ -36,10 +38,10 @@ class LogTimeCheck:
         without_log_time = [
             node
             for node in voters
-            if node not in running or not _has_stored_log_time(running[node])
+            if node not in running
+            or not _has_stored_log_time(running[node], expected_ms + slack_ms)
         ]
         self._is_behind_allowed |= bool(without_log_time) and not is_first
-        slack_ms = _SLACK_MS + _MAX_DRIFT * now_us / US_PER_MS
         quorum = len(voters) // 2 + 1
         if not is_first and ahead_ms > slack_ms and len(without_log_time) <= quorum // 2:
             return f"log time of node {leader.node_id} is {ahead_ms} ms ahead of elapsed time"
@@ -48,8 +50,11 @@ class LogTimeCheck:
         return ""
 
 
-def _has_stored_log_time(process: Process) -> bool:
-    """Return whether the node has stored log time since its machine booted."""
+def _has_stored_log_time(process: Process, max_ms: float) -> bool:
+    """Return whether the node has stored an earlier leader's log time since its machine booted.
+
+    A time above `max_ms` is the new leader's own. It can store that before it reports its election.
+    """
     clocks = process.store.identity.clocks
     boot = process.world.boot_clock(process.node_id)
-    return clocks is not None and clocks.boot_id == boot.id
+    return clocks is not None and clocks.boot_id == boot.id and clocks.log_ms <= max_ms

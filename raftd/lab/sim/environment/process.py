@@ -226,7 +226,7 @@ class Process:
         self._busy_until_us = 0
         self._counted_units = 0  # work units already charged as simulated time
         self._new_messages = 0  # sent messages not yet charged as simulated time
-        self._is_resuming = False
+        self._is_resuming = self._is_failing = False
         offset_s = world.uptime_s + random.randrange(1, 1_000_000)
         clock: Any = NodeClock(world.scheduler, self.later, rate, offset_s)
         self._tick_us = int(TICK_MS * 1000 / rate)
@@ -366,9 +366,18 @@ class Process:
         self.later(self.world.disk_us(self.node_id), done, [*work()][-1])
 
     def _fail(self, error: BaseException) -> None:
+        """Report the first fatal error.
+
+        The world raises an exception to end the run. If the node's guards are nested, the outer
+        guard catches that exception and reports it here, so it must be raised again.
+        """
         if self.alive:
             self.alive = False
+            self._is_failing = True
             self.world.process_failed(self, error)
+            self._is_failing = False
+        elif self._is_failing:
+            raise error
 
     # -- Transport ----------------------------------------------------------------------------
 
