@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 from msgspec.structs import replace
 
@@ -102,6 +104,14 @@ def drop(worker):
     worker.listener.hang_up()
 
 
+def lose_host(worker):
+    """Answer no more probes, from 15 seconds after the last data."""
+    worker.wait(15_000)
+    with mock.patch("raftd.server.native.protocol.is_host_unresponsive", return_value=True):
+        assert worker.cluster.run(100_000, lambda: worker.listener.is_closed)
+    worker.listener.hang_up()
+
+
 def abandon_handshake(worker):
     Client(worker.listeners.client(), **worker.greeting).listener.hang_up()
 
@@ -132,6 +142,18 @@ def test_time_to_return(disconnect, silence_ms, period_s, level):
     worker = Worker(silence_ms, level)
     disconnect(worker)
     assert worker.measure_loss_s() == pytest.approx(period_s, abs=0.2)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("silence_ms", "loss_s"), [(HOUR_MS, 75), (120_000, 75), (60_000, 65), (20_000, 25), (0, 35)]
+)
+def test_worker_that_is_cut_off_keeps_its_jobs_until_its_limit(silence_ms, loss_s):
+    worker = Worker(silence_ms)
+    began_s = worker.cluster.scheduler.seconds()
+    lose_host(worker)
+    worker.measure_loss_s()
+    assert worker.cluster.scheduler.seconds() - began_s == pytest.approx(loss_s + 1, abs=1.2)
 
 
 @pytest.mark.parametrize(

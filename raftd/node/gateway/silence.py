@@ -1,7 +1,8 @@
 """The silence of a client with a session (docs/guarantees.md: Silent workers).
 
 Only the client's node can observe its silence. The node reports it through the log, and closes the
-connection at the client's limit. `jobs/sessions/clients.py` applies the rest of the rule.
+connection at the client's limit, or earlier if the client's host does not respond either.
+`jobs/sessions/clients.py` applies the rest of the rule.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ class WatchedConnection(Protocol):
     def is_host_unresponsive(self) -> bool:
         """Whether the client's host has ignored data or probes for `HOST_TIMEOUT_S`."""
 
-    def client_vanished(self, reason: str) -> None:
-        """Close the connection, because its client is gone."""
+    def give_up(self, reason: str) -> None:
+        """Close the connection, because its client does not respond."""
 
 
 def to_limit_s(requested_ms: int) -> float:
@@ -105,12 +106,22 @@ class SilenceTimer:
         elif self._connection.is_listening:
             self._silent_s += interval_s
         if self._silent_s >= self._limit_s:
-            self._connection.client_vanished(f"no data received for {self._limit_s:g} s")
-        elif self._connection.is_host_unresponsive:
-            self._connection.client_vanished(f"its host has not responded for {HOST_TIMEOUT_S:g} s")
+            self._channel.is_client_gone = True
+            self._connection.give_up(f"no data received for {self._limit_s:g} s")
+        elif self._is_limit_distant and self._connection.is_host_unresponsive:
+            # Only the network may have failed, so the client does not count as gone.
+            self._connection.give_up(f"its host has not responded for {HOST_TIMEOUT_S:g} s")
         else:
             self._report()
             self._schedule_check()
+
+    @property
+    def _is_limit_distant(self) -> bool:
+        """Whether the session's patience would end before the silence limit if it began now.
+
+        Otherwise, the connection stays open until the limit, so that the limit alone decides.
+        """
+        return self._limit_s - self._silent_s > MAX_PATIENCE_MS / 1_000
 
     def _report(self) -> None:
         """Report any change. Each check does so, because the feature level can rise at any time."""

@@ -30,7 +30,7 @@ from raftd.lab.sim.environment.scheduler import Scheduler
 from raftd.lab.sim.model.policies import EXAMPLES
 from raftd.lab.sim.model.sessions import PUT, REQUEST_REPLY, SESSION_REQUEST
 from raftd.lab.sim.plan import SimOptions
-from raftd.limits import MIN_STORED_BODY_BYTES
+from raftd.limits import HOST_TIMEOUT_S, MAX_PATIENCE_MS, MIN_STORED_BODY_BYTES
 from raftd.node.gateway.session_channel import SessionChannel
 from raftd.node.gateway.silence import SilenceTimer, to_limit_s
 from raftd.node.monitoring.members import describe_members
@@ -140,6 +140,8 @@ class SimSession:
         if self.has_stalls:
             self.core.silence_ms = _SILENCE_LIMITS_MS[number % len(_SILENCE_LIMITS_MS)]
         self._stalled_until_us = 0
+        #: Whether the stall is an outage of the network, in which the host answers no probes.
+        self.is_cut_off = False
         #: The events of the connection that wait for the end of a stall.
         self._unread: list[Callable[[], None]] = []
         self._connection: _Connection | None = None
@@ -306,11 +308,12 @@ class SimSession:
                 self.break_connection()
             case "stall":
                 self._stalled_until_us = self._world.now_us() + _STALLS_US[y % len(_STALLS_US)]
+                self.is_cut_off = z % 4 != 0
         self._flush()
 
     def _resume(self) -> None:
         """End a stall. Like a program, put a job before reading from the connection."""
-        self._stalled_until_us = 0
+        self._stalled_until_us, self.is_cut_off = 0, False
         has_vanished = self._connection is not None and self._connection.has_vanished
         calls = len(self.calls)
         self._request(operations.Put("tube0", [operations.NewJob(0, 0, 4_000, self._make_body(0))]))
@@ -694,7 +697,6 @@ class _Connection:
     """A client connection to a process. It stands in for the client listener."""
 
     is_listening = True
-    is_host_unresponsive = False
 
     def __init__(
         self, owner: SimSession, process: Process, later: Callable[..., object], login: Login | None
@@ -710,7 +712,7 @@ class _Connection:
         self._is_closed = self._has_sent_request = False
         self._silence: SilenceTimer | None = None
         self._limit_s = self._received_s = 0.0
-        #: Whether the node has closed the connection at the silence limit.
+        #: Whether the node has closed the connection because the client was silent.
         self.has_vanished = False
 
     def arrive(self, requests: list[Any]) -> None:
@@ -778,12 +780,26 @@ class _Connection:
         self._later(self._owner.receive, partial(self._owner.connection_closed, self))
         self.process.call_soon(self.close)
 
-    def client_vanished(self, reason: str) -> None:
-        silent_s = self.process.node.environment.clock.seconds() - self._received_s
-        text = f"a client was disconnected after {silent_s:.3f} s, before its limit"
-        require(self._is_closed or silent_s > self._limit_s - _ROUNDING_S, "I63", text)
+    @property
+    def is_host_unresponsive(self) -> bool:
+        return self._owner.is_cut_off and self._silent_s >= HOST_TIMEOUT_S
+
+    @property
+    def _silent_s(self) -> float:
+        return self.process.node.environment.clock.seconds() - self._received_s
+
+    def give_up(self, reason: str) -> None:
+        """Check that the client loses its jobs neither early nor late, and close the connection."""
         assert self._session is not None
-        self._session.is_client_gone = self.has_vanished = True
+        silent_s, is_gone = self._silent_s, self._session.is_client_gone
+        if silent_s > self._limit_s - _ROUNDING_S:
+            require(is_gone, "I63", "a client keeps its jobs beyond its silence limit")
+        elif not self._is_closed:
+            text = f"a client was disconnected after {silent_s:.3f} s, before its limit"
+            is_distant = silent_s + MAX_PATIENCE_MS / 1_000 < self._limit_s
+            require(self.is_host_unresponsive and is_distant, "I63", text)
+            require(not is_gone, "I63", "a client that is cut off counts as gone")
+        self.has_vanished = True
         self._lost()
 
     def client_closed(self) -> None:

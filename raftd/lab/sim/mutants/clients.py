@@ -36,6 +36,7 @@ _STALLS = Focus(
     _OPTIONS,
 )
 _DISCONNECTS = Focus({**_WORK, "session stall": 3, "session break": 10, "kill": 4}, _OPTIONS)
+_CUT_OFF = Focus({**_WORK, "session stall": 60}, _OPTIONS)
 _OUTAGES = Focus(
     {**_WORK, "session stall": 6, "session break": 20, "power loss everywhere": 6},
     {**_OPTIONS, "max_fault_ms": 6_000},
@@ -197,6 +198,20 @@ def _worker_loses_its_jobs_with_its_node(original: Any) -> Any:
         session.patience_ms = patience_ms
 
     return start_timer
+
+
+@mutant("lost host counts as a closed connection", SilenceTimer, "_check", focus=_CUT_OFF)
+def _lost_host_counts_as_a_closed_connection(original: Any) -> Any:
+    def check(self: SilenceTimer, interval_s: float) -> None:
+        self._channel.is_client_gone |= self._connection.is_host_unresponsive
+        original(self, interval_s)
+
+    return check
+
+
+@mutant("lost host overrides the silence limit", SilenceTimer, "_is_limit_distant", focus=_CUT_OFF)
+def _lost_host_overrides_the_silence_limit(original: Any) -> Any:
+    return True
 
 
 @mutant("crashed worker keeps its jobs", clients, "detach", focus=_DISCONNECTS)
