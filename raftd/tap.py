@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,6 +15,7 @@ from twisted.python import usage
 
 from raftd.client.url_parameters import without_secrets
 from raftd.common.addresses import format_address, parse_address
+from raftd.common.reporting import format_command
 from raftd.config import (
     DEFAULT,
     DEFAULT_NODE,
@@ -158,10 +158,11 @@ class Options(usage.Options):
     def _suggest_commands(self) -> None:
         if self.config.address(self.node).client is None:
             return
-        option = f" --config {shlex.quote(self['config'])}" if self["config"] else ""
+        options = ["--config", self["config"]] if self["config"] else []
+        put = format_command("put", "mail", "hello", *options)
         self.notes += [
-            f"to put a job, run this in another terminal: raftd put mail hello{option}",
-            f"to reserve it: raftd reserve mail{option}",
+            f"to put a job, run this in another terminal: {put}",
+            f"to reserve it: {format_command('reserve', 'mail', *options)}",
         ]
 
 

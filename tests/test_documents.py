@@ -5,7 +5,10 @@ from __future__ import annotations
 import ast
 import re
 
+import click
+
 from raftd.cli.docs import find_pages, read_section, split_sections
+from raftd.cli.main import main
 from tests.paths import ROOT
 from tests.released.versions import RELEASES
 
@@ -56,6 +59,23 @@ def test_messages_do_not_refer_to_files_of_the_checkout():
             wrong += [f"{name}:{node.lineno}" for node in constants if "docs/" in str(node.value)]
         elif name.endswith((".js", "alerts.yml")):
             wrong += re.findall(r"(?m)^(?! *(?:#|//)).*docs/.*", text)
+    assert not wrong
+
+
+def test_messages_insert_values_into_commands_only_with_format_command():
+    """A user pastes these commands into a shell, and names can contain `;`, `$` and `(`."""
+    commands = "|".join(main.list_commands(click.Context(main)))
+    unquoted = re.compile(rf"`raftd [^`]*\{{|\braftd ({commands}) [^`\n]*\{{")
+    wrong = []
+    for name, text in texts().items():
+        is_message_source = name.startswith("raftd/") and name.endswith(".py") and "raftd " in text
+        # These files insert only a seed, and the name of a command.
+        if is_message_source and name not in ("raftd/lab/sim_runner.py", "raftd/cli/main.py"):
+            for node in ast.walk(ast.parse(text)):
+                parts = node.values if isinstance(node, ast.JoinedStr) else []
+                message = "".join(p.value if isinstance(p, ast.Constant) else "{}" for p in parts)
+                if unquoted.search(message):
+                    wrong.append(f"{name}:{node.lineno}")
     assert not wrong
 
 

@@ -201,6 +201,25 @@ tests:
           - {labels: '{alertname="RaftdDeadLetters", name="h", severity="warning"}', value: 1}
           - {labels: '{alertname="RaftdNeedsAttention", name="i", severity="critical"}', value: 1}
 
+  - name: a command quotes the name of a tube only if the shell requires it
+    interval: 1m
+    input_series:
+      - {series: 'raftd_symptom{name="mail", kind="failures", level="warning"}', values: '1x10'}
+      - {series: 'raftd_symptom{name="a;$(b)", kind="failures", level="warning"}', values: '1x10'}
+    alert_rule_test:
+      - alertname: RaftdFailureShareHigh
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {name: mail, tube: mail, kind: failures, level: warning, severity: warning}
+            exp_annotations:
+              summary: Many attempts in tube mail fail
+              description: "`raftd errors mail` and the dashboard show the errors."
+          - exp_labels:
+              {name: "a;$(b)", tube: "a;$(b)", kind: failures, level: warning, severity: warning}
+            exp_annotations:
+              summary: Many attempts in tube a;$(b) fail
+              description: "`raftd errors 'a;$(b)'` and the dashboard show the errors."
+
   - name: one node that keeps starting elections is reported
     interval: 1m
     input_series:

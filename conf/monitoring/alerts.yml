@@ -305,7 +305,10 @@ groups:
         labels: *labels
         annotations:
           summary: "Jobs in tube {{ $labels.name }} keep failing"
-          description: &errors "`raftd errors {{ $labels.name }}` and the dashboard show the errors."
+          # The command quotes a name that has special characters for the shell.
+          description: &errors >-
+            `raftd errors {{ $labels.name | reReplaceAll ".*[;$()].*" "'$0'" }}` and the dashboard
+            show the errors.
       - alert: RaftdFailureShareHigh
         expr: max by (job, cluster, name, kind) (raftd_symptom{kind="failures"})
         for: 5m

@@ -1,9 +1,10 @@
-"""The progress of a long task, and ids and untrusted text in messages."""
+"""The progress of a long task, and ids, commands and untrusted text in messages."""
 
 from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Callable, Collection
 from itertools import groupby
 
@@ -23,6 +24,17 @@ def describe_jobs(ids: Collection[int]) -> str:
         first, *rest = (id for _, id in group)
         ranges.append(f"{first}-{rest[-1]}" if rest else str(first))
     return f"{'job' if len(ids) == 1 else 'jobs'} {', '.join(ranges)}"
+
+
+def format_command(*arguments: object) -> str:
+    """Return a `raftd` command that a user can paste into a POSIX shell.
+
+    Use this for every command that contains a value, because names can contain `;`, `$` and `(`.
+
+    >>> print(format_command("tube", "clear", "results;shop", "ready"))
+    raftd tube clear 'results;shop' ready
+    """
+    return shlex.join(["raftd", *map(str, arguments)])
 
 
 def printable(text: str) -> str:

@@ -31,6 +31,7 @@ from raftd.client.blocking import Client
 from raftd.client.calls.rights import read_rights
 from raftd.client.errors import NotAuthorized
 from raftd.common.exit_signals import delay_signals
+from raftd.common.reporting import format_command
 from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES
 from raftd.moving.beanstalkd import Beanstalkd, Fields
@@ -218,7 +219,7 @@ class BeanstalkdImport:
                 self._tally.warn(
                     f"the cluster has a checkpoint for another process at {self._source.address}. "
                     "Unless that process runs on another machine, remove it: "
-                    f"`raftd tube clear '{other.tube}' ready`"
+                    f"`{format_command('tube', 'clear', other.tube, 'ready')}`"
                 )
 
     def _recognize(self, encoded: bytes, marker: int | None) -> dict[int, str]:

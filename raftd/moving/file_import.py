@@ -16,6 +16,7 @@ import msgspec
 from raftd.client.blocking import Client
 from raftd.client.errors import Refused
 from raftd.common.exit_signals import delay_signals
+from raftd.common.reporting import format_command
 from raftd.common.textfile import TextFileError, read_lines
 from raftd.errors import CommandRefused, RaftdError
 from raftd.moving.checkpoint import BATCH_BYTES, CHECKPOINT_TUBE, Checkpoint, pause_tube, to_put
@@ -49,7 +50,7 @@ class FileImport:
         elif self._total and (finished := checkpoint.peek(is_finished=True)):
             self._tally.warn(
                 f"{self._name} was already imported; to import it again, first run "
-                f"`raftd delete {finished.id}`"
+                f"`{format_command('delete', finished.id)}`"
             )
         elif is_dry_run:
             earlier = checkpoint.peek(is_finished=False) if self._total else None

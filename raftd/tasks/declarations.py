@@ -7,7 +7,6 @@ that it has read is still current. If many workers start together, only one make
 from __future__ import annotations
 
 import re
-import shlex
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -29,6 +28,7 @@ from raftd.client import (
     TubePolicy,
 )
 from raftd.common.json_values import encode_json
+from raftd.common.reporting import format_command
 from raftd.work.options import log
 
 #: The values of the policy fields that neither the task nor an operator has set. The attempts
@@ -171,7 +171,8 @@ def find_leftovers(client: Client, prefix: str, tasks: list[Declaration]) -> Ite
     for found in client.schedules():
         name = found.name
         if name.startswith(prefix) and name == found.schedule.tube and name not in scheduled:
-            yield f"no task declares this schedule; to stop it, run `raftd schedule remove {name}`"
+            command = format_command("schedule", "remove", name)
+            yield f"no task declares this schedule; to stop it, run `{command}`"
     known = {task.tube for task in tasks} | {task.fields.get("dead_letter") for task in tasks}
     for stats in takewhile(lambda stats: stats.tube.startswith(prefix), client.tubes(prefix)):
         if stats.tube not in known and (count := stats.ready + stats.blocked + stats.delayed):
@@ -183,8 +184,9 @@ def find_leftovers(client: Client, prefix: str, tasks: list[Declaration]) -> Ite
 
 def _describe_undeclared(tube: str, fields: dict[str, object]) -> str:
     defaults = {name: encode_json(value).decode() for name, value in _DEFAULTS.items()}
-    resets = shlex.join(f"{name}={defaults.get(name, '')}" for name in fields)
+    resets = (f"{name}={defaults.get(name, '')}" for name in fields)
+    command = format_command("tube", "set", tube, "--update", *resets)
     return (
         f"task {tube} does not declare {encode_json(fields).decode()} in its policy; declare "
-        f"these options, or reset them with `raftd tube set {tube} --update {resets}`"
+        f"these options, or reset them with `{command}`"
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import time
 from contextlib import suppress
 from typing import Any
@@ -19,6 +18,7 @@ from raftd.client.url import DEFAULT_PORT
 from raftd.common.addresses import SLOTS, format_address
 from raftd.common.number_options import Number
 from raftd.common.peer_port import check_node_is_stopped
+from raftd.common.reporting import format_command
 from raftd.errors import CommandRefused, RaftdError
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration
@@ -203,7 +203,7 @@ def _suggest_revocation(node: int, cluster: ClusterClient) -> None:
             text += f"Replace N below with {slot} if auto_membership is on, otherwise {node}. "
     path = path or "cluster.yaml"
     certificate = os.path.join(os.path.dirname(path), "tls", f"node-{number}.pem")
-    command = shlex.join(["raftd", "tls", "revoke", certificate, "--config", path])
+    command = format_command("tls", "revoke", certificate, "--config", path)
     click.echo(
         f"{text}To revoke the certificate, run this command on the machine that has ca.key, and "
         f"copy crl.pem to each node:\n    {command}",
@@ -269,8 +269,8 @@ def member_replace(
             )
         if host is None and new in configuration.voters:
             raise CommandRefused(
-                f"node {new} is already a voter: to remove node {old}, run `raftd member "
-                f"remove {old}`. Nothing was changed"
+                f"node {new} is already a voter: to remove node {old}, run "
+                f"`{format_command('member', 'remove', old)}`. Nothing was changed"
             )
     else:
         if host is None or peer is None:

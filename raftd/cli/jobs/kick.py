@@ -9,6 +9,7 @@ import click
 from raftd.cli.support.argument_types import ID
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import progress_bar
+from raftd.common.reporting import format_command
 from raftd.errors import CommandRefused
 
 #: Jobs per kick request. Nodes allow up to 4,096.
@@ -47,9 +48,8 @@ def kick(
         return
     stats = cluster.client.stats(tube)
     if stats is None and tube.isdecimal():
-        raise CommandRefused(
-            f"tube {tube!r} does not exist; to kick a job by id, use: raftd kick --job {tube}"
-        )
+        command = format_command("kick", "--job", tube)
+        raise CommandRefused(f"tube {tube!r} does not exist; to kick a job by id, use: {command}")
     state: Literal["", "buried", "delayed"] = "buried" if buried else "delayed" if delayed else ""
     kind = state or ("buried" if stats is not None and stats.buried else "delayed")
     if kick_all:

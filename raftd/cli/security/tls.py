@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import combinations
@@ -20,6 +19,7 @@ from raftd.cli.security.client_files import (
 )
 from raftd.cli.support.cluster_options import format_url
 from raftd.client.url import parse_addresses
+from raftd.common.reporting import format_command
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 
@@ -97,7 +97,6 @@ def init(config: str, directory: Path | None, days: int) -> None:
     nodes = ", ".join(map(str, loaded.nodes))
     click.echo(f"Created certificates for nodes {nodes} in {target}.")
     url = _find_url(loaded, target.absolute(), "operator")
-    option = f"--config {shlex.quote(config)}"
     steps = "Start the nodes"
     if not all(is_this_machine(node.host) for node in loaded.nodes.values()):
         steps = (
@@ -105,8 +104,9 @@ def init(config: str, directory: Path | None, days: int) -> None:
             "start the nodes"
         )
     click.echo(
-        f"{steps}:\n    raftd serve {option} --node N\n"
-        f"Then, on the host of a node:\n    raftd init operator {option}\n"
+        f"{steps}:\n    {format_command('serve', '--config', config, '--node', 'N')}\n"
+        f"Then, on the host of a node:\n"
+        f"    {format_command('init', 'operator', '--config', config)}\n"
         f"To connect from here:\n    {format_export(url)}",
         err=True,
     )

@@ -24,6 +24,7 @@ from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.output import JsonFormat, json_rows, print_rows, print_table, with_aliases
 from raftd.common.diagnostics import warn
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
+from raftd.common.reporting import format_command
 from raftd.errors import CommandRefused
 from raftd.schema.users import (
     AddGrant,
@@ -108,13 +109,13 @@ def user_add(
         click.echo(f"User {name} has these grants:\n")
         click.echo(indent("\n".join(_describe_rights(grants)), "    "))
     else:
-        click.echo(
-            f"user {name} has no rights yet; to grant one, run `raftd grant {name} RIGHT TUBES`"
-        )
+        command = format_command("grant", name, "RIGHT", "TUBES")
+        click.echo(f"user {name} has no rights yet; to grant one, run `{command}`")
     if url:
         click.echo(f"\nThe credentials are in {out}. To use them:\n\n    {format_export(url)}")
     elif grants:
-        click.echo(f"\nTo log in, run `raftd tls client {name}` or `raftd token create {name}`.")
+        tls, token = format_command("tls", "client", name), format_command("token", "create", name)
+        click.echo(f"\nTo log in, run `{tls}` or `{token}`.")
     for each in role:
         if settings := roles.describe_settings(each, name, patterns[each]):
             click.echo(f"\nThe application needs these settings:\n\n{indent(settings, '    ')}")

@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 
 from raftd.cli.support.output import print_fields, printable_text, with_aliases
 from raftd.cli.support.times import UNITS_S
+from raftd.common.reporting import format_command
 from raftd.limits import ENDLESS_PAUSE_MS
 
 if TYPE_CHECKING:
@@ -99,7 +100,9 @@ def print_attributes(job: JobInfo) -> None:
         "waits_for": _WAIT_REASONS.get(job.waits_for),
     }
     if job.children is not None and job.children.is_open:
-        fields["waits_for"] = f"`raftd parent close {job.id}`, and then its children"
+        fields["waits_for"] = (
+            f"`{format_command('parent', 'close', job.id)}`, and then its children"
+        )
     if job.progress is not None:
         fields["progress"] = f"{format_progress(job.progress)} {job.progress_text}"
     print_fields(

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftd.common.addresses import format_address
+from raftd.common.reporting import format_command
 from raftd.raft.messages import MemberAddress
 
 if TYPE_CHECKING:
@@ -30,9 +31,9 @@ def print_next_steps(loaded: Config, meta: Meta, config: str | None, data: str |
     if (slot := loaded.find_slot(node)) in loaded.nodes:
         options = ["--config", config, "--node", str(slot)] if config is not None else []
         options += ["--data", data] if data is not None else []
-        click.echo(f"Start the node:\n    {shlex.join(['raftd', 'serve', *options])}")
+        click.echo(f"Start the node:\n    {format_command('serve', *options)}")
     else:
         click.echo("Start the node with its previous options.")
     listener = format_address(address.host, address.client or "…")
-    join = "" if loaded.auto_membership else f" and --join {listener}"
+    join = "" if loaded.auto_membership else f" and --join {shlex.quote(listener)}"
     click.echo(f"Then start other nodes with empty data directories{join}")

@@ -16,7 +16,7 @@ from raftd.client import internal
 from raftd.client.brokers.policy_reader import find_unreadable, request_policy
 from raftd.client.core.reservations import Reservation
 from raftd.client.drivers.base import Driver
-from raftd.common.reporting import printable
+from raftd.common.reporting import format_command, printable
 from raftd.schema import operations
 from raftd.wire.policy_document import PolicyDocument
 
@@ -88,11 +88,11 @@ class DeathLog:
             elif is_last_attempt(failure.number, policy):
                 self._log_death(failure, f"max_attempts is {policy.max_attempts}")
             elif policy.max_attempts is None and failure.number >= _HINT_ATTEMPTS:
+                command = format_command("tube", "set", tube, "--update", "max_attempts=5")
                 self._hint_once(
                     tube,
                     f"job {failure.id} has failed {failure.number} times, and tube {tube} does not "
-                    f"limit attempts; to set a limit, run `raftd tube set {tube} --update "
-                    "max_attempts=5`",
+                    f"limit attempts; to set a limit, run `{command}`",
                 )
 
     def _log_death(self, failure: Failure, cause: str) -> None:

@@ -7,10 +7,10 @@ user's own grants, so they reveal nothing about other users.
 
 from __future__ import annotations
 
-import shlex
 from typing import NamedTuple
 
 from raftd.client.calls.base import Call
+from raftd.common.reporting import format_command
 from raftd.schema.users import Right
 from raftd.wire import client as w
 
@@ -39,7 +39,7 @@ class ReadRights(NamedTuple):
             command = ["grant", self.user, "read", f"{prefix}*"]
         return (
             f"user {self.user} lacks the right read on {prefix}*; "
-            f"an operator can run `raftd {shlex.join(command)}`"
+            f"an operator can run `{format_command(*command)}`"
         )
 
     def describe_limit(self) -> str:

@@ -8,12 +8,12 @@ and from the history, which survives a restart.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from functools import cached_property
 from itertools import islice
 from math import ceil
 
+from raftd.common.reporting import format_command
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import NO_ACTIVITY, WAITING_MS, Job
 from raftd.jobs.model.tube import Tube
@@ -157,7 +157,7 @@ class TubeProgress:
 
     def _format_command(self, max_wait_s: int) -> str:
         setting = f"max_wait_s={max_wait_s}"
-        return shlex.join(["raftd", "tube", "set", self._tube.name, "--update", setting])
+        return format_command("tube", "set", self._tube.name, "--update", setting)
 
     # -- waiting jobs ---------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from raftd.common.reporting import format_command
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model.job import Job
 from raftd.jobs.model.session import NO_NODE
@@ -74,6 +75,7 @@ class SilentWorkers:
         if len(silent) > 1:
             text += f" It is one of {len(silent):,} silent workers."
         detail = "Its machine may have failed, or a task may be blocking its process."
-        advice = f"If the worker is gone, run `raftd workers --end {number}` to return its jobs."
+        command = format_command("workers", "--end", number)
+        advice = f"If the worker is gone, run `{command}` to return its jobs."
         jobs = sum(held[number] for number in silent)
         return Symptom("silent", Harm.NONE, text, detail, jobs, None, advice)

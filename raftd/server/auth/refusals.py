@@ -7,10 +7,10 @@ the list of what needs attention.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Iterator
 from itertools import starmap
 
+from raftd.common.reporting import format_command
 from raftd.jobs.auth.grants import Patterns, Tubes
 from raftd.jobs.auth.permissions import Need, Requirement
 from raftd.jobs.auth.users import User
@@ -82,7 +82,7 @@ def find_remedy(user: User, right: Right, tubes: list[str]) -> str:
     commands = [["revoke", user.name, right, *denials, "--deny"]] if denials else []
     if missing := [tube for tube in tubes if not granted.matches(tube)]:
         commands.append(["grant", user.name, right, *missing])
-    return " && ".join(shlex.join(["raftd", *command]) for command in commands)
+    return " && ".join(format_command(*command) for command in commands)
 
 
 def record_refused_puts(permissions: Permissions, command: _Request) -> None:

@@ -20,6 +20,7 @@ from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address, is_loopback, parse_ip
+from raftd.common.reporting import format_command
 from raftd.config import Config, NodeAddress, TlsMode
 from raftd.errors import ConfigError, RaftdError
 from raftd.raft.admin_results import AdminOutcome
@@ -188,7 +189,8 @@ def _become_member(
             )
             raise ConfigError(
                 f"node {node} is already a member at {address}; start it there, or use another id "
-                f"(and run `raftd member remove {node}` if that node was never started)"
+                f"(and run `{format_command('member', 'remove', node)}` if that node was never "
+                "started)"
             )
         return
     _request(connection, AddMemberRequest(2, node, own.host, own.peer, own.client or 0), Done)

@@ -236,7 +236,9 @@ function replace({ node, host }, summary) {
 function showJoinCommand(old, { node, members, removed }) {
   const id = Math.max(...members.map((member) => member.node), ...removed) + 1;
   const { host, client } = members.find((member) => member.node === node);
-  const seed = client ? `${host.includes(":") ? `[${host}]` : host}:${client}` : "HOST:PORT";
+  // A shell would take the brackets of an IPv6 address for a pattern.
+  const address = host.includes(":") ? `'[${host}]:${client}'` : `${host}:${client}`;
+  const seed = client ? address : "HOST:PORT";
   const isSecure = location.protocol === "https:";
   openDialog({
     title: `Start node ${id}`,

@@ -1,0 +1,17 @@
+"""The hints in a worker's log of dead jobs."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from raftd.client.brokers import death_log
+from raftd.wire.policy_document import PolicyDocument
+
+
+@pytest.mark.parametrize(("tube", "argument"), [("mail", "mail"), ("a;$(b)", "'a;$(b)'")])
+def test_suggested_command_quotes_the_tube_for_the_shell(monkeypatch, caplog, tube, argument):
+    monkeypatch.setattr(death_log, "request_policy", lambda _, tube, done: done(PolicyDocument()))
+    death_log.DeathLog(None, logging.getLogger("worker")).add(death_log.Failure(1, tube, 3, "E"))
+    assert f"`raftd tube set {argument} --update max_attempts=5`" in caplog.text
