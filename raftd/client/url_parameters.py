@@ -1,4 +1,4 @@
-"""Cluster URL parameters: file names for TLS and credentials, and a user name."""
+"""Cluster URL parameters: file names for TLS and credentials, a user name, and `discover`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ SCHEME = "raftd://"
 SECURE_SCHEME = "raftds://"
 _TLS_PARAMETERS = ("ca", "certificate", "key")
 _CREDENTIAL_PARAMETERS = ("token", "user", "password")
+#: Clients before 0.8.0 reject this parameter, so no URL that raftd prints may contain it.
+_DISCOVER = "discover"
+_PARAMETERS = (*_TLS_PARAMETERS, *_CREDENTIAL_PARAMETERS, _DISCOVER)
 #: The characters that `parse_qsl` interprets. `quote` fails for a file name that is not UTF-8.
 _ESCAPES = str.maketrans({"%": "%25", "&": "%26", "+": "%2B"})
 
@@ -41,10 +44,15 @@ def resolve_files(url: str) -> str:
     """Return the URL with absolute names for the files that exist. Raises ValueError."""
     pairs = []
     for name, value in parse_parameters(url).items():
-        is_file = name != "user" and os.path.exists(value)
+        is_file = name not in ("user", _DISCOVER) and os.path.exists(value)
         pairs.append(f"{name}={(to_absolute(value) if is_file else value).translate(_ESCAPES)}")
     address, separator, _ = url.partition("?")
     return address + separator + "&".join(pairs)
+
+
+def allows_discovery(url: str) -> bool:
+    """Return whether a client may connect to members that the URL omits. Raises ValueError."""
+    return parse_parameters(url).get(_DISCOVER) != "false"
 
 
 def parse_parameters(url: str) -> dict[str, str]:
@@ -63,7 +71,7 @@ def parse_parameters(url: str) -> dict[str, str]:
             "?ca=FILE&certificate=FILE&key=FILE&token=FILE"
         ) from None
     for name, value in pairs:
-        if name not in _TLS_PARAMETERS + _CREDENTIAL_PARAMETERS or not value or name in parameters:
+        if name not in _PARAMETERS or not value or name in parameters:
             raise ValueError(
                 f"invalid URL {without_secrets(url)!r}: unknown, empty or duplicate parameter; "
                 "expected ca=FILE, certificate=FILE, key=FILE, token=FILE, password=FILE "
@@ -73,5 +81,7 @@ def parse_parameters(url: str) -> dict[str, str]:
             raise ValueError(
                 f"invalid URL {without_secrets(url)!r}: {name}= requires {SECURE_SCHEME}"
             )
+        if name == _DISCOVER and value not in ("true", "false"):
+            raise ValueError(f"invalid URL {without_secrets(url)!r}: {name}= must be true or false")
         parameters[name] = value
     return parameters

@@ -319,6 +319,34 @@ def worker_leaves_a_frozen_node(case):
 
 
 @add_case
+def client_returns_to_the_address_in_its_url(case):
+    relay, url = case.start_relay()
+    case.start_caller(url)
+    case.call("put", body="first")  # it has had time to discover the other nodes
+    arrivals = len(relay.arrivals_s)
+    relay.disconnect()
+    assert case.call("put", body="second").isdigit()
+    assert len(relay.arrivals_s) > arrivals, "the client has preferred a discovered address"
+
+
+@add_case
+def client_without_discovery_waits_for_the_address_in_its_url(case):
+    relay, url = case.start_relay()
+    case.start_caller(f"{url}&discover=false")
+    case.call("put", body="first")
+    arrivals, relay.is_refusing = len(relay.arrivals_s), True
+    relay.disconnect()
+    number = case.send("put", body="second")
+    wait_until(
+        lambda: len(relay.arrivals_s) > arrivals + 2 or case.find_lines(f"reply {number}"),
+        "three attempts",
+    )
+    assert case.site.count_jobs(case.tube) == 1, "the client has used a discovered address"
+    relay.is_refusing = False
+    assert case.receive(number).isdigit()
+
+
+@add_case
 def lost_stop_notice_is_recovered(case):
     relay, url = case.start_relay()
     (id,) = case.put("hang", ttr=3600)  # no periodic touch is due
@@ -380,6 +408,22 @@ def worker_continues_after_its_session_has_expired(case):
 
 
 # -- faults of the nodes --------------------------------------------------------------------------
+
+
+@add_case
+def worker_keeps_its_job_while_the_balancer_of_hidden_members_restarts(case):
+    case.use_relayed_cluster()
+    case.site.hide_members()
+    balancer, url = case.start_relay()
+    (id,) = case.put("hang", ttr=3600)
+    case.start_worker(url)
+    case.wait_for_start(id)
+    balancer.is_refusing = True
+    balancer.disconnect()
+    time.sleep(2)  # the restart
+    balancer.is_refusing = False
+    time.sleep(SESSION_TIMEOUT_S)  # no request reports that a session has survived
+    assert case.describe(id) == ("reserved", 0), "the session has expired"
 
 
 @add_case

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -47,16 +48,23 @@ class RelayedDeployment(Deployment):
     """A deployment whose nodes reach each other through relays."""
 
     def _configure(self, stack):
-        self._peer_relays = {}
+        self._stack, self._peer_relays, self._client_relays = stack, {}, {}
         for node in HOSTS:
             self.cluster.certify(node, hosts=[_RELAYED_HOST])
             self.cluster.addresses[node] |= {"host": _RELAYED_HOST, "listen": "127.0.0.1"}
             self._peer_relays[node] = self._start_relay(stack, node, "peer")
-            self._start_relay(stack, node, "client")
+            self._client_relays[node] = self._start_relay(stack, node, "client")
 
     def _start_relay(self, stack, node, listener):
         target = self.cluster.address(node, listener)
         return stack.enter_context(closing(FaultRelay(target, address=(_RELAYED_HOST, target[1]))))
+
+    def hide_members(self):
+        """Ignore connections to the announced addresses. A full backlog acts as the firewall."""
+        for relay in self._client_relays.values():
+            relay.close()
+            self._stack.enter_context(socket.create_server(relay.address, backlog=0))
+            self._stack.enter_context(socket.create_connection(relay.address))
 
     def isolate_first_node(self):
         """Cut off node 1. Of two connected nodes, the higher ID has opened the connection."""

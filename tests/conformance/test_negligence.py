@@ -22,6 +22,15 @@ DUTIES = {
     "touch after reconnecting": (cases.lost_stop_notice_is_recovered, "the interruption"),
     "limit the time to connect": (cases.attempt_to_connect_times_out, "the second connection"),
     "discover nodes": (cases.worker_leaves_a_frozen_node, "the start of a job"),
+    "prefer the URL": (cases.client_returns_to_the_address_in_its_url, "has preferred"),
+    "respect discover=false": (
+        cases.client_without_discovery_waits_for_the_address_in_its_url,
+        "has used a discovered address",
+    ),
+    "overlap attempts": (
+        cases.worker_keeps_its_job_while_the_balancer_of_hidden_members_restarts,
+        "the session has expired",
+    ),
     "leave a frozen node": (cases.worker_leaves_a_frozen_node, "the start of a job"),
     "back off": (cases.attempts_to_connect_back_off, "too many attempts"),
     "limit the backoff": (cases.attempts_to_connect_back_off, "a session would have expired"),

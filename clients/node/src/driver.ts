@@ -64,6 +64,7 @@ export class Driver {
 
   #addSession(): Session {
     const session = new Session(this.url.addresses, this.#clock, Math.random, () => this.#wake());
+    session.link.nodes.discovers = this.url.discovers;
     this.sessions.push(session);
     this.#sockets.push(new Sockets(session, this.url, this.name, (event) => this.#handle(event)));
     return session;

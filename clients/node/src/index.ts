@@ -6,7 +6,7 @@
  *
  *     msgpack.ts, frames.ts   bytes
  *     protocol.ts             requests and replies
- *     link.ts                 connections, and the choice of a node
+ *     link.ts                 connections (with nodes.ts, the choice of a node)
  *     session.ts              requests that outlive connections (with batching.ts)
  *     subscription.ts         the jobs that a worker holds (with prefetch.ts)
  *

@@ -27,7 +27,7 @@ export class Sockets {
 
   tick(): void {
     this.session.tick();
-    for (const { host } of this.session.link.addresses) this.#resolver.prepare(host);
+    for (const { host } of this.session.link.nodes.addresses) this.#resolver.prepare(host);
   }
 
   send(): void {
@@ -58,6 +58,10 @@ export class Sockets {
       socket.on(name, (argument) => {
         if (link.uses(connection)) this.handle(() => event(argument));
       });
+    // This listener precedes that of TLS, so a socket that the link gives up starts no handshake.
+    socket.prependListener("connect", () => {
+      if (link.uses(connection)) this.handle(() => link.answered(connection));
+    });
     on(tlsOptions ? "secureConnect" : "connect", () => {
       const hello = encodeHello(this.#sessionToken, this.name, credentials);
       link.opened(connection, hello, credentials.password !== "", listeners.size > 0);

@@ -31,6 +31,8 @@ export interface Secrets {
 
 export class ClusterUrl {
   readonly addresses: readonly Address[];
+  /** Whether the client may connect to members that the URL omits. */
+  readonly discovers: boolean;
   readonly #isSecure: boolean;
   readonly #options: SecretOptions;
   /** The name of the user, and the absolute paths of the files. */
@@ -44,7 +46,14 @@ export class ClusterUrl {
     this.#isSecure = scheme === "raftds";
     this.#options = options;
     this.addresses = parseAddresses(hosts);
-    for (const [name, value] of new URLSearchParams(query)) {
+    const parameters = new URLSearchParams(query);
+    const discover = parameters.getAll("discover").join();
+    if (parameters.has("discover") && !/^(true|false)$/.test(discover)) {
+      throw invalid("discover= must be true or false");
+    }
+    this.discovers = discover !== "false";
+    parameters.delete("discover");
+    for (const [name, value] of parameters) {
       if (!PARAMETERS.includes(name) || !value || this.#parameters.has(name)) {
         throw invalid(`a parameter is empty, repeated, or not one of ${PARAMETERS.join(", ")}`);
       }

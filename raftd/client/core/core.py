@@ -4,11 +4,15 @@ A driver (`client/drivers`) does the I/O:
 
 | method | the driver |
 |---|---|
-| `wants_connection` | connects to `nodes.current`, at `nodes.choose_ip`, if this returns true |
-| `connecting`, `connected`, `received`, `lost` | reports connection events |
+| `dial` | opens a TCP connection for each returned dial, and closes those that have left `dials` |
+| `dial_answered`, `dial_failed` | reports the end of a dial, and starts TLS if the core agrees |
+| `connected`, `received`, `lost` | reports the events of that connection |
 | `machine_resumed` | reports a pause that its clock does not show |
 | `output` | sends the returned bytes, after each call |
 | `tick` | calls this no later than `next_tick()` |
+
+The simulator, whose addresses answer at once, calls `wants_connection` and `connecting` instead of
+dialing.
 """
 
 from __future__ import annotations

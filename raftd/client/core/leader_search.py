@@ -63,6 +63,6 @@ class LeaderWatch:
         if now_s >= self._search_s:
             self._search_s = now_s + _SEARCH_INTERVAL_S
             # The current target is included, because it may be a load balancer.
-            self._search = LeaderSearch(self._nodes.rotation, self._nodes.cluster_id)
+            self._search = LeaderSearch(self._nodes.targets, self._nodes.cluster_id)
             self.start_search(self._search)
         return None

@@ -1,8 +1,14 @@
-"""The nodes that a client knows, and the order in which it tries them, without I/O."""
+"""The nodes that a client knows, and the order in which it tries them, without I/O.
+
+The client works in rounds. A round has all addresses of the URL, and then one learned address. The
+URL names the nodes that are near and reachable, whereas a learned address can be in another region
+or behind a firewall.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from math import inf
 from random import Random
 from typing import NamedTuple
@@ -75,12 +81,18 @@ class Nodes:
         random.shuffle(self._given)
         self._given_names = {target.host: PendingName(target.host) for target in self._given}
         self._tried_ips: dict[Target, set[str]] = {target: set() for target in self._given}
-        self._attempt_s: float | None = None  # start of an attempt that waits for its lookup
+        self._round = self._given[1:]  # the remaining attempts at addresses of the URL
+        self._announced: list[HostPort] = []
         self._learned: list[HostPort] = []
+        self._learned_turn = 0  # index of the next learned target
         self._lookups: dict[str, PendingName] = {}  # by learned host
         self._member_count = 0
         self._needs_target = False
         self._planned: list[Target] = []  # targets to try before the others
+        #: Whether the client may connect to addresses that its URL omits.
+        self.discovers = True
+        #: Whether `current` was planned, instead of having its turn in a round.
+        self.is_planned = False
         #: The id of the cluster that announced the learned addresses.
         self.cluster_id = b""
         #: The leader, if its address is in the URL. Another address may be unreachable.
@@ -92,30 +104,42 @@ class Nodes:
 
     @property
     def targets(self) -> list[Target]:
-        return self._given + [
+        """All targets. Those in the URL come first, starting after the current target."""
+        start = self._given.index(self.current) + 1 if self.current in self._given else 0
+        return self._given[start:] + self._given[:start] + self._learned_targets
+
+    @property
+    def _learned_targets(self) -> list[Target]:
+        return [
             Target(host, port, ip) for host, port in self._learned for ip in self._lookups[host].ips
         ]
 
     @property
     def addresses(self) -> set[HostPort]:
         """The known hosts and ports. Any thread can read them without the driver's lock."""
-        return {(target.host, target.port) for target in self._given}.union(self._learned)
+        return {(target.host, target.port) for target in self._given}.union(self._announced)
 
     @property
     def address_count(self) -> int:
         """The number of attempts in which the client can try every known address."""
-        given = sum(len(self._given_names[target.host].ips) or 1 for target in self._given)
-        return given + sum(len(self._lookups[host].ips) for host, _ in self._learned)
+        return sum(map(self._count_ips, self._given)) + len(self._learned_targets)
+
+    def _count_ips(self, target: Target) -> int:
+        return 1 if target.ip else len(self._given_names[target.host].ips) or 1
 
     @property
     def has_others(self) -> bool:
         """Whether another connection attempt can lead to another node."""
         return self.address_count > 1 or self._member_count > 1
 
-    def learn(self, members: Members, now_s: float) -> None:
-        """Replace the learned addresses with those that the current node has announced."""
-        addresses = find_client_addresses(members, self.current.host)
-        self._learned = [address for address in addresses if Target(*address) not in self._given]
+    def learn(self, members: Members, node: int, now_s: float) -> None:
+        """Replace the learned addresses with those that the current node, `node`, has announced."""
+        self._announced = find_client_addresses(members, self.current.host)
+        learned = [address for address in self._announced if Target(*address) not in self._given]
+        # The URL can have another name for this node. When the client leaves it, it comes last.
+        own = members.configuration.addresses.get(node)
+        learned.sort(key=lambda address: own is not None and address == (own.host, own.client))
+        self._learned, self._learned_turn = learned if self.discovers else [], 0
         self._lookups = {
             host: self._lookups.get(host) or PendingName(host) for host, _ in self._learned
         }
@@ -133,12 +157,16 @@ class Nodes:
         """
         self._planned = [target, self.current]
 
+    def plan_attempt(self, target: Target) -> None:
+        """Let `target` have the next attempt, unless the client attaches to another node first."""
+        self._planned.insert(0, target)
+
     def plan_move(self, tried: set[Target]) -> bool:
         """Plan an attempt at a target that is not in `tried`, and add it. Return False if there is
         no such target."""
         # The address in the URL may be a load balancer that leads to another node the next time.
         last_resort = self.current if not tried and self._member_count > 1 else None
-        untried = (target for target in self.rotation if target not in {*tried, self.current})
+        untried = (target for target in self.targets if target not in {*tried, self.current})
         if (target := next(untried, last_resort)) is None:
             return False
         tried |= {target, self.current}
@@ -152,48 +180,73 @@ class Nodes:
     def attached(self) -> None:
         self._planned.clear()
 
+    def start_round(self, skips_current: bool = False) -> None:
+        """Continue with the addresses of the URL."""
+        given = [target for target in self.targets if not target.ip]
+        turns = [(turn, target) for target in given for turn in range(self._count_ips(target))]
+        self._round = [target for _, target in sorted(turns, key=lambda pair: pair[0])]
+        if skips_current and self.current in self._round:
+            self._round.remove(self.current)
+
     def connection_ended(self, now_s: float) -> None:
         self._needs_target = True
         self._refresh(now_s)
 
-    def choose(self, now_s: float) -> bool:
-        """Set `current` for the next attempt. Return False if it has to wait for a lookup."""
-        if self._needs_target and not self._is_resolving(now_s - _LOOKUP_WAIT_S):
-            self.current = self._planned.pop(0) if self._planned else self.rotation[0]
-            self._needs_target = False
-        return not self._needs_target
+    def choose(self, now_s: float, busy: Sequence[Target] = ()) -> bool:
+        """Set `current` for the next attempt. `busy` has the target of each pending attempt.
 
-    def choose_ip(self, now_s: float) -> str | None:
-        """Return the address for an attempt at `current`, or None if it has to wait for a lookup.
+        Return False if all targets are busy, or if the attempt has to wait for a lookup.
+        """
+        if self._needs_target:
+            self.is_planned = bool(self._planned)
+            target = self._planned.pop(0) if self._planned else self._take_turn(now_s, busy)
+            if target is None:
+                return False
+            if target in self._round:
+                self._round.remove(target)
+            self.current, self._needs_target = target, False
+        return True
+
+    def _take_turn(self, now_s: float, busy: Sequence[Target]) -> Target | None:
+        counts = Counter(busy)
+
+        def find_free(targets: list[Target]) -> Target | None:
+            return next((each for each in targets if counts[each] < self._count_ips(each)), None)
+
+        if (given := find_free(self._round)) or self._is_resolving(now_s - _LOOKUP_WAIT_S):
+            return given
+        self.start_round()
+        learned, turn = self._learned_targets, self._learned_turn
+        if target := find_free(learned[turn:] + learned[:turn]):
+            self._learned_turn = learned.index(target) + 1
+        return target or find_free(self._round)
+
+    def dial_started(self, now_s: float) -> None:
+        """Look up the name of `current`, and let the next attempt have another target."""
+        if not self.current.ip:
+            self._look_up(self._given_names[self.current.host], now_s)
+        self._needs_target = True
+
+    def choose_ip(self, target: Target, waited_s: float, busy_ips: set[str]) -> str:
+        """Return the address for an attempt, or "" if it has to wait longer for a lookup.
 
         Raises OSError if the name has no address.
         """
-        if self.current.ip:
-            return self.current.ip
-        name, tried = self._given_names[self.current.host], self._tried_ips[self.current]
-        if self._attempt_s is None:
-            self._attempt_s = now_s
-            self._look_up(name, now_s)
-        wait_s = _LOOKUP_WAIT_S if name.ips else _FIRST_LOOKUP_WAIT_S
+        if target.ip:
+            return target.ip
+        name, tried = self._given_names[target.host], self._tried_ips[target]
         is_running = name.is_running
-        if is_running and now_s < self._attempt_s + wait_s:
-            return None
-        self._attempt_s = None
+        if is_running and waited_s < (_LOOKUP_WAIT_S if name.ips else _FIRST_LOOKUP_WAIT_S):
+            return ""
         if not (ips := name.ips):
             problem = "the lookup is still running" if is_running else name.problem
             raise OSError(f"cannot resolve the host name {name.host}: {problem}")
+        ips = [ip for ip in ips if ip not in busy_ips] or ips
         if tried.issuperset(ips):
             tried.clear()
         ip = next(ip for ip in ips if ip not in tried)
         tried.add(ip)
         return ip
-
-    @property
-    def rotation(self) -> list[Target]:
-        """All targets, starting after the current target."""
-        targets = self.targets
-        start = targets.index(self.current) + 1 if self.current in targets else 0
-        return targets[start:] + targets[:start]
 
     def _is_resolving(self, since_s: float) -> bool:
         return any(

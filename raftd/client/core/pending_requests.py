@@ -24,7 +24,7 @@ from random import Random
 
 import msgspec
 
-from raftd.client.core.connection import Link, log
+from raftd.client.core.connection import Dial, Link, log
 from raftd.client.core.leader_search import LeaderWatch
 from raftd.client.core.leader_shortcut import Shortcut
 from raftd.client.core.node_choice import Nodes, Target
@@ -255,7 +255,7 @@ class Requests(ABC):
 
     @property
     def nodes(self) -> Nodes:
-        """The known nodes. The driver connects to `nodes.current`."""
+        """The known nodes."""
         return self._link.nodes
 
     @property
@@ -288,10 +288,25 @@ class Requests(ABC):
         self.name, self.token = name, self._random.randbytes(SESSION_TOKEN_BYTES)
 
     def wants_connection(self, now_s: float) -> bool:
+        """Return whether an attempt at `nodes.current` is due, for a driver without dials."""
         return not self.is_closed and self._link.wants_connection(now_s)
 
+    @property
+    def dials(self) -> list[Dial]:
+        """The pending attempts to open a TCP connection."""
+        return [] if self.is_closed else self._link.dials
+
+    def dial(self, now_s: float) -> list[Dial]:
+        return [] if self.is_closed or self.is_attached else self._link.dial(now_s)
+
+    def dial_failed(self, dial: Dial, now_s: float, reason: str) -> None:
+        self._link.dial_failed(dial, now_s, reason)
+
+    def dial_answered(self, dial: Dial, now_s: float) -> bool:
+        return not self.is_closed and self._link.dial_answered(dial, now_s)
+
     def connecting(self, now_s: float) -> None:
-        """Start the timeout of a connection attempt, which ends with `connected` or `lost`."""
+        """Start the timeout of an attempt without a dial, which ends with `connected` or `lost`."""
         self._link.connecting(now_s)
 
     def connected(self, now_s: float, credentials: Credentials = NO_CREDENTIALS) -> None:

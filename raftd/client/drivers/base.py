@@ -33,7 +33,7 @@ from raftd.client.errors import NO_ROOM_ERRORS
 from raftd.client.retry import Duration, Retry, to_seconds
 from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.client.url import parse_addresses, url_or_default
-from raftd.client.url_parameters import to_absolute
+from raftd.client.url_parameters import allows_discovery, to_absolute
 from raftd.client.verdicts import is_failure
 from raftd.errors import RaftdError
 from raftd.limits import MAX_CREDIT, MAX_SILENCE_S, MIN_SILENCE_S
@@ -68,7 +68,7 @@ def _disconnect_forked() -> None:
     to an unconnected socket, so that a child that continues the event loop connects again.
     This happens only once: a daemon closes all descriptors, and reuses their numbers.
     """
-    connected = [number for driver in _drivers if (number := driver._fileno()) >= 0]
+    connected = [number for driver in _drivers for number in driver._list_filenos() if number >= 0]
     _drivers.clear()
     if connected:
         with socket.socket(socket.AF_UNIX) as unconnected:
@@ -118,6 +118,7 @@ class Driver(ABC):
             parse_addresses(url), self._client_name, SystemRandom(), retry or Retry(), cluster
         )
         self.core.silence_ms = _to_silence_ms(silence_limit)
+        self.core.nodes.discovers = allows_discovery(url_or_default(url))
         self.core.nodes.start_lookup = start_lookup
         self.core.on_outage = log.warning
         self._tls = parse_tls_files(url_or_default(url))
@@ -172,8 +173,8 @@ class Driver(ABC):
         """Send the core's pending output."""
 
     @abstractmethod
-    def _fileno(self) -> int:
-        """Return the file descriptor of the connection or of the attempt to connect, or -1."""
+    def _list_filenos(self) -> list[int]:
+        """Return the file descriptors of the connection and the dials. A closed socket has -1."""
 
     @abstractmethod
     def _start(self) -> None:

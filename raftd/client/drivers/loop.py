@@ -12,6 +12,7 @@ from functools import partial
 from math import inf
 from typing import Protocol
 
+from raftd.client.core.connection import Dial
 from raftd.client.drivers.base import Driver
 from raftd.client.drivers.resolver import LOOKUP_POLL_S
 from raftd.common.addresses import format_address
@@ -37,7 +38,7 @@ class LoopDriver(Driver):
     """A driver that runs in an event loop."""
 
     _stream: Stream | None = None
-    _connecting: Cancellable | None = None
+    _connecting: Cancellable | None = None  # the attempt whose dial was answered
     _timer: Cancellable | None = None
     _timer_s = -inf  # time at which the timer fires; -inf until the driver starts
     _is_watched = False  # whether a thread runs `_watch_timer`
@@ -56,8 +57,11 @@ class LoopDriver(Driver):
         """Whether the event loop's timer alone can be too late."""
 
     @abstractmethod
-    def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
-        """Start a connection attempt, which ends with `_connection_made` or `_connect_failed`."""
+    def _connect(self, dial: Dial) -> Cancellable:
+        """Start an attempt, which calls `_dial_answered` and then `_connection_made`.
+
+        It can end with `_connect_failed` instead of either call.
+        """
 
     @property
     def _must_yield(self) -> bool:
@@ -65,7 +69,8 @@ class LoopDriver(Driver):
         return self._timer is not None and self._now_s > self._timer_s
 
     def _start(self) -> None:
-        """Do nothing. The first `_tick` connects, when the event loop is known."""
+        """Do not connect yet. The first `_tick` does that, when the event loop is known."""
+        self._dials: dict[Cancellable, Dial] = {}
 
     def _tick(self) -> None:
         if os.getpid() != self._pid:
@@ -75,27 +80,32 @@ class LoopDriver(Driver):
         self._end_abandoned()
         if not self.core.tick(self._now_s):
             self._drop("")
-        if self.core.wants_connection(self._now_s):
-            self._start_connecting()
+        self._update_dials()
         self._flush()
 
-    def _start_connecting(self) -> None:
-        host, port, _ = self.core.nodes.current
-        try:
-            ip = self.core.nodes.choose_ip(self._now_s)
-        except OSError as error:
-            self._drop(f"{format_address(host, port)}: {error}")
-            return
-        if ip is None:
+    def _update_dials(self) -> None:
+        for attempt in [each for each, dial in self._dials.items() if dial not in self.core.dials]:
+            del self._dials[attempt]
+            attempt.cancel()
+        for dial in self.core.dial(self._now_s):
+            self._dials[self._connect(dial)] = dial
+        if not all(dial.ip for dial in self.core.dials):
             self._tick_at(self._now_s + LOOKUP_POLL_S)
-        else:
-            self.core.connecting(self._now_s)
-            self._connecting = self._connect(host, port, ip)
+
+    def _dial_answered(self, attempt: Cancellable) -> bool:
+        """Return whether the attempt may continue. If not, it must close its socket."""
+        dial = self._dials.pop(attempt, None)
+        if dial is None or not self.core.dial_answered(dial, self._now_s):
+            return False
+        self._connecting = attempt
+        return True
 
     def _connect_failed(self, attempt: Cancellable, reason: str) -> None:
         if attempt is self._connecting:
             self._connecting = None
             self._drop(f"{format_address(*self.core.address)}: {reason}")
+        elif (dial := self._dials.pop(attempt, None)) is not None:
+            self.core.dial_failed(dial, self._now_s, reason)
 
     def _flush(self) -> None:
         """Send the core's pending output, and reschedule the timer if a tick is due earlier."""
@@ -167,4 +177,5 @@ class LoopDriver(Driver):
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
+        self._update_dials()
         self._drop("the client is closed")

@@ -23,7 +23,7 @@ from typing import Self, TypeVar, cast
 
 from raftd.client.calls.base import Call, T
 from raftd.client.calls.jobs import flush
-from raftd.client.core.connection import log
+from raftd.client.core.connection import Dial, log
 from raftd.client.core.core import END_TIMEOUT_S
 from raftd.client.core.deletes import can_batch
 from raftd.client.core.pending_requests import Done, ignore
@@ -78,8 +78,9 @@ def _start_posted(start: Callable[[Call[object], Done], None], calls: Submission
 class ThreadDriver(Driver):
     """A thread-safe I/O driver."""
 
-    #: A class attribute, because another thread can fork before the constructor has finished.
+    #: Class attributes, because another thread can fork before the constructor has finished.
     _socket: socket.socket | SecureSocket | None = None
+    _dials: dict[Dial, socket.socket] = {}  # noqa: RUF012
     #: Whether the I/O thread is a greenlet, which cannot wake a caller in another native thread.
     _is_greenlet = False
 
@@ -94,7 +95,8 @@ class ThreadDriver(Driver):
         self._wake_out.setblocking(False)
         self._wake_at_s = 0.0  # time until which the I/O thread sleeps
         self._taken_s = -inf  # time at which the main thread last received a prefetched job
-        self._is_connecting = False  # includes the TLS handshake
+        self._dials = {}
+        self._is_connecting = False  # until the TLS handshake has ended
         self._unsent = b""
         self._mailbox = Mailbox(self._lock, self._wake)
         self._thread = threading.Thread(target=self._run, name="raftd client", daemon=True)
@@ -386,8 +388,8 @@ class ThreadDriver(Driver):
 
     # -- the thread ---------------------------------------------------------------------------
 
-    def _fileno(self) -> int:
-        return self._socket.fileno() if self._socket is not None else -1
+    def _list_filenos(self) -> list[int]:
+        return [each.fileno() for each in (self._socket, *self._dials.values()) if each is not None]
 
     def _wake(self) -> None:
         try:
@@ -423,6 +425,7 @@ class ThreadDriver(Driver):
         finally:  # even after an unexpected exception, so that no call waits forever
             self._invoke(self._stop)
             with self._lock:
+                self._update_dials()
                 self._drop("the client is closed")
             self._mailbox.close()
             self._wake_in.close()
@@ -432,7 +435,7 @@ class ThreadDriver(Driver):
         while True:
             self._block_if_forked()
             with self._lock:
-                awaits_lookup = self.core.wants_connection(self._now_s) and not self._connect()
+                awaits_lookup = (self._dials or not self.core.is_attached) and self._update_dials()
                 if self.core.is_closed:
                     return
                 # Keep an earlier time, so that the next call need not wake the thread.
@@ -443,6 +446,8 @@ class ThreadDriver(Driver):
                 events = {self._wake_in.fileno(): READ}
                 if self._socket is not None:
                     events[self._socket.fileno()] = self._events(self._socket)
+                for opened in self._dials.values():
+                    events[opened.fileno()] = WRITE
             ready = wait_until_ready(events, wait_s + _MIN_WAIT_S)
             self._block_if_forked()
             with self._lock:
@@ -450,9 +455,11 @@ class ThreadDriver(Driver):
                     with suppress(BlockingIOError):
                         self._wake_in.recv(4096)
                 self._mailbox.run()
-                if self._fileno() in ready:
-                    self._socket_ready(ready[self._fileno()])
+                if self._socket is not None and self._socket.fileno() in ready:
+                    self._socket_ready(ready[self._socket.fileno()])
                     self._mailbox.run()
+                if self._dials:
+                    self._check_dials(ready)
                 self._end_abandoned()
                 now_s = self._now_s
                 if now_s >= self.core.next_tick() and not self.core.tick(now_s):
@@ -476,33 +483,39 @@ class ThreadDriver(Driver):
             return READ | (WRITE if self._unsent else 0)
         return READ if isinstance(current, SecureSocket) and not current.wants_to_write else WRITE
 
-    def _connect(self) -> bool:
-        """Start a connection attempt. Return False if it has to wait for a lookup."""
-        host, port, _ = self.core.nodes.current
-        try:
-            if (ip := self.core.nodes.choose_ip(self._now_s)) is None:
-                return False
-            family, kind, protocol, _, address = socket.getaddrinfo(
-                ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
-            )[0]
-            self._socket = socket.socket(family, kind, protocol)
-            self._is_connecting = True
-            self._socket.setblocking(False)
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            with suppress(BlockingIOError):
-                self._socket.connect(address)
-            self.core.connecting(self._now_s)
-        except (OSError, UnicodeError) as error:
-            self._drop(f"{format_address(host, port)}: {describe_connection_error(error)}")
-        return True
+    def _update_dials(self) -> bool:
+        """Open and close the sockets of dials. Return whether a dial waits for a lookup."""
+        for dial in self._dials.keys() - self.core.dials:
+            self._dials.pop(dial).close()
+        for dial in self.core.dial(self._now_s):
+            try:
+                family, kind, protocol, _, address = socket.getaddrinfo(
+                    dial.ip, dial.target.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+                )[0]
+                opened = self._dials[dial] = socket.socket(family, kind, protocol)
+                opened.setblocking(False)
+                opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                with suppress(BlockingIOError):
+                    opened.connect(address)
+            except (OSError, UnicodeError) as error:
+                self.core.dial_failed(dial, self._now_s, describe_connection_error(error))
+        return not all(dial.ip for dial in self.core.dials)
+
+    def _check_dials(self, ready: dict[int, int]) -> None:
+        for dial, opened in list(self._dials.items()):
+            if opened.fileno() not in ready:
+                continue
+            if error := opened.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                self.core.dial_failed(dial, self._now_s, os.strerror(error))
+            elif self.core.dial_answered(dial, self._now_s):
+                self._socket, self._is_connecting = opened, True
+                del self._dials[dial]
+                self._socket_ready(WRITE)
 
     def _continue_connecting(self, current: socket.socket | SecureSocket, host: str) -> bool:
         """Continue connecting and return whether the connection is ready. Raises OSError."""
         if isinstance(current, SecureSocket):
             return current.do_handshake()
-        error = current.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        if error:
-            raise OSError(error, os.strerror(error))
         if self._tls is None:
             return True
         self._socket = secure = SecureSocket(current, self._tls.context(), host)

@@ -19,6 +19,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from raftd.client.calls.base import Call, T
+from raftd.client.core.connection import Dial
 from raftd.client.core.node_choice import PendingName
 from raftd.client.core.reservations import Subscription
 from raftd.client.drivers.base import DEFAULT_TIMEOUT_S, Arguments, JobType
@@ -91,7 +92,7 @@ class TwistedSubscription(Subscription):
 class TwistedDriver(LoopDriver, Service):
     """An I/O driver that connects when the service starts."""
 
-    _connector: object = None  # of the last connection attempt
+    _connectors: tuple[Any, ...] = ()  # of the attempts; some may have ended
 
     def __init__(
         self,
@@ -245,26 +246,24 @@ class TwistedDriver(LoopDriver, Service):
         else:
             resolver.resolveHostName(_ResolutionReceiver(lookup), lookup.host)
 
-    def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
-        attempt = _ConnectionAttempt(self)
-        try:
-            wrap = self._tls and build_tls_wrapper(self._tls, self._reactor)
-            factory = wrap(attempt, host) if wrap else attempt
-        except ValueError as error:
-            self._drop(str(error))
-            return None
-        connector = self._connector = self._reactor.connectTCP(ip, port, factory, timeout=None)
+    def _connect(self, dial: Dial) -> Cancellable:
+        attempt = _ConnectionAttempt(self, dial.target.host)
+        connector = self._reactor.connectTCP(dial.ip, dial.target.port, attempt, timeout=None)
         attempt.cancel = connector.disconnect
+        others = (each for each in self._connectors if _find_fileno(each) >= 0)
+        self._connectors = (connector, *others)
         return attempt
 
-    def _fileno(self) -> int:
-        transport = getattr(self._connector, "transport", None)
-        return -1 if transport is None else int(transport.fileno())
+    def _list_filenos(self) -> list[int]:
+        return list(map(_find_fileno, self._connectors))
 
 
-def build_tls_wrapper(
-    files: TlsFiles, reactor: Any = None
-) -> Callable[[ClientFactory, str], object]:
+def _find_fileno(connector: object) -> int:
+    transport = getattr(connector, "transport", None)
+    return -1 if transport is None else int(transport.fileno())
+
+
+def build_tls_wrapper(files: TlsFiles, reactor: Any = None) -> Callable[[ClientFactory, str], Any]:
     """Return a function that wraps a factory for a TLS connection to a host.
 
     Raises ValueError for unusable files.
@@ -381,11 +380,23 @@ class _ConnectionAttempt(ClientFactory):
     noisy = False
     cancel: Callable[[], object]
 
-    def __init__(self, driver: TwistedDriver) -> None:
+    def __init__(self, driver: TwistedDriver, host: str) -> None:
         self._driver = driver
+        self._host = host
 
-    def buildProtocol(self, addr: object) -> _Connection:
-        return _Connection(self._driver, self)
+    def buildProtocol(self, addr: object) -> Any:
+        """Return the protocol for a dial that was answered, or None to close its socket."""
+        driver = self._driver
+        if not driver._dial_answered(self):
+            return None
+        factory: Any = ClientFactory.forProtocol(lambda: _Connection(driver, self))
+        try:
+            if driver._tls is not None:
+                factory = build_tls_wrapper(driver._tls, driver._reactor)(factory, self._host)
+        except ValueError as error:
+            driver._connect_failed(self, str(error))
+            return None
+        return factory.buildProtocol(addr)
 
     def clientConnectionFailed(self, connector: object, reason: Failure) -> None:
         self._driver._connect_failed(self, reason.getErrorMessage())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from random import Random
 from typing import Any
 
@@ -113,3 +114,13 @@ class FakeNode:
         if isinstance(request, w.MembersRequest):
             reply = self._members
         return w.encode_response(w.Answer(request.id, 1, reply))
+
+
+def serve_once(server, node, fails):
+    """Serve one connection. A node that `fails` stops when it receives the second put."""
+    with suppress(OSError), server.accept()[0] as accepted:
+        while data := accepted.recv(4096):
+            if b"second" in data and fails:
+                server.close()
+                return
+            accepted.sendall(node.answer(data))

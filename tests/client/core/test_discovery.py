@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from random import Random
 
 import pytest
@@ -17,7 +17,7 @@ from raftd.client.retry import Retry
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import replies as r
 from raftd.wire import client as w
-from tests.client.core.harness import PUT, FakeNode
+from tests.client.core.harness import PUT, FakeNode, serve_once
 from tests.client.variants import VARIANTS
 
 
@@ -64,7 +64,9 @@ def failing_over():
     """A client with a pending put that is about to try a learned address, and its results."""
     core, results = Core([("url", 1)], "", Random(1), Retry()), []
     talk(core, FakeNode([("192.0.2.1", 1)]), 0)
-    core.lost(0, "closed")
+    core.lost(-1, "closed")
+    assert core.wants_connection(-1)  # the address in the URL comes first
+    core.lost(-1, "refused")
     core.submit(PUT, 0, 30, results.append)
     return core, results
 
@@ -87,8 +89,10 @@ def test_failed_login_at_a_learned_address_does_not_fail_calls(failing_over):
     assert results == []
 
 
-def test_password_does_not_keep_a_session_at_one_silent_node(failing_over):
-    core, _ = failing_over
+def test_password_does_not_keep_a_session_at_one_silent_node():
+    core = Core([("url", 1)], "", Random(1), Retry())
+    talk(core, FakeNode([("192.0.2.1", 1)]), 0)
+    core.lost(0, "closed")
     waits_s = []
     for start_s in (10, 20, 30):
         assert core.wants_connection(start_s)
@@ -97,16 +101,6 @@ def test_password_does_not_keep_a_session_at_one_silent_node(failing_over):
         waits_s.append(round(ticks / 10))
         core.lost(start_s + 6, "")
     assert waits_s == [2, 2, 5]
-
-
-def serve_once(server, node, fails):
-    """Serve one connection. A node that `fails` stops when it receives the second put."""
-    with suppress(OSError), server.accept()[0] as accepted:
-        while data := accepted.recv(4096):
-            if b"second" in data and fails:
-                server.close()
-                return
-            accepted.sendall(node.answer(data))
 
 
 @pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
@@ -149,7 +143,7 @@ def test_client_does_not_wait_long_at_the_address_of_a_replaced_pod(monkeypatch,
             stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0)) for _ in range(3)
         )
         stack.enter_context(socket.create_connection(silent.getsockname()))  # fills the backlog
-        members = [silent.getsockname(), last.getsockname()]
+        members = [server.getsockname() for server in (first, silent, last)]
         for job, server in enumerate((first, last), 1):
             node = FakeNode(members, job=job)
             threading.Thread(target=serve_once, args=(server, node, job == 1), daemon=True).start()

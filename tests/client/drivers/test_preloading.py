@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+from unittest.mock import Mock
 
 import pytest
 from twisted.internet.testing import MemoryReactorClock
@@ -28,7 +29,7 @@ def fork(monkeypatch):
 
 def test_async_client_does_not_share_a_session_with_other_children(fork, monkeypatch):
     """In a shared session, a put would receive the reply to the put of another process."""
-    monkeypatch.setattr(AsyncClient, "_connect", lambda *arguments: None)
+    monkeypatch.setattr(AsyncClient, "_connect", Mock())
     queue = AsyncClient(_URL)
     inherited = queue.core.token
     fork()

@@ -191,7 +191,7 @@ def test_greenlet_in_a_forked_process_does_not_take_over_the_session(cluster):
 def test_child_of_a_daemon_keeps_a_file_with_the_number_of_the_connection(cluster, tmp_path):
     with Client(url(cluster)) as queue, open(tmp_path / "log", "wb") as log:
         queue.connect()
-        number = queue._fileno()
+        (number,) = queue._list_filenos()
         if (daemon := os.fork()) == 0:
             try:
                 os.dup2(log.fileno(), number)
@@ -228,7 +228,7 @@ def test_connection_ends_with_the_thread(cluster):
         queue.flush()
         observer.cancel(id)
         queue._thread.join(30)
-        assert queue._fileno() == -1
+        assert queue._list_filenos() == []
 
 
 #: Make a call in a finalizer that runs after Python has stopped the daemon threads.

@@ -17,6 +17,7 @@ from raftd.client.core.pending_requests import Requests
 from raftd.client.core.reservations import Reservation
 from raftd.client.core.uploads import Uploads
 from raftd.client.core.waits import PendingWaits
+from raftd.client.drivers import base
 from raftd.client.retry import Retry
 from raftd.client.tls import TlsFiles
 from raftd.schema import operations
@@ -108,6 +109,13 @@ match os.environ["NEGLECTED_DUTY"]:
         override(connection, "_HELLO_TIMEOUT_S", inf)
     case "discover nodes":
         disable(Nodes, "learn")
+    case "prefer the URL":
+        override(Nodes, "start_round", lambda nodes, skips_current=False: None)
+    case "respect discover=false":
+        override(base, "allows_discovery", lambda url: True)
+    case "overlap attempts":
+        override(connection, "_HEAD_START_S", inf)
+        override(connection, "_CONNECT_TIMEOUT_S", 6)  # that of three hidden members together
     case "leave a frozen node":
         override(Uploads, "max_silence_s", inf)
     case "leave an isolated node":

@@ -1,7 +1,10 @@
 /**
- * The client's connections: the choice of a node, the handshake, and pings.
+ * The client's connections: their attempts, the handshake, and pings.
  *
- *     connecting ──opened──▶ greeting ──hello, members──▶ attached
+ *     dialing ──answered──▶ connecting ──opened──▶ greeting ──hello, members──▶ attached
+ *
+ * Several connections can be dialing, which means waiting for TCP, so that an address that does not
+ * answer cannot delay the others. Handshakes do not overlap, because they are expensive for a node.
  *
  * A connection can be closed in any state. To leave a node, the link keeps using it until the next
  * connection is attached. A node waits only 5 seconds for a client that has disconnected, and a
@@ -16,13 +19,18 @@
 import { NotAuthorized, type RaftdError } from "../errors.js";
 import type { Clock } from "./clock.js";
 import { FrameReader, headerFor } from "./frames.js";
+import { Nodes } from "./nodes.js";
 import type { Address, Fields, NodeHello } from "./protocol.js";
 import * as protocol from "./protocol.js";
 
-/** Time to open the socket, and again for the handshake. A node without a quorum does not reply. */
+/** Time for TCP, and again for TLS and for the hello. A node without a quorum does not reply. */
 const CONNECT_TIMEOUT_MS = 2000;
-/** The same at a learned address while others are untried: DNS can have a replaced pod's. */
+/** Time for TLS at a learned address while others are untried. A frozen node still accepts TCP. */
 const HURRIED_TIMEOUT_MS = 500;
+/** Time without an answer after which the next address is dialed too, as in RFC 8305. */
+const HEAD_START_MS = 250;
+/** The same for a planned attempt, whose node is worth waiting for even if it is distant. */
+const PLANNED_HEAD_START_MS = 1000;
 /** Giving up on a slow node wastes its work, so the time for a handshake doubles up to this. */
 const MAX_HELLO_TIMEOUT_MS = 16_000;
 /** The same for a worker, which must not miss its 5 s to return by waiting at a failed node. */
@@ -53,7 +61,7 @@ export interface LinkListener {
 
 /** The state of one socket. */
 export class Connection {
-  state: "connecting" | "greeting" | "attached" = "connecting";
+  state: "dialing" | "connecting" | "greeting" | "attached" = "dialing";
   hello: NodeHello | undefined;
   /** The node's last answer to a request for the leader, and whether another one is pending. */
   hasLeader = true;
@@ -66,6 +74,8 @@ export class Connection {
   constructor(
     readonly address: Address,
     public timeoutAt: number,
+    /** The time until which no other address is dialed. */
+    readonly headStartUntil: number,
   ) {}
 
   served(): void {
@@ -84,6 +94,7 @@ export class Connection {
 export class Link {
   /** The attached connection. */
   current: Connection | undefined;
+  readonly nodes: Nodes;
   /** Whether the current connection is to be replaced. */
   isLeaving = false;
   /** Why the last connection has ended. */
@@ -93,14 +104,11 @@ export class Link {
   /** Whether this process was blocked for so long that the connection must prove to be alive. */
   isInDoubt = false;
 
-  readonly #given: readonly Address[];
-  #learned: readonly Address[] = [];
   #clusterId: Buffer | undefined;
-  #turn: number;
-  /** The node of the last attached connection. */
-  #node = 0;
-  /** The connection that is not attached yet. */
-  #next: Connection | undefined;
+  /** The connections that are not attached yet, oldest first. */
+  #pending: Connection[] = [];
+  /** The addresses that the client has left in its search for a useful node. */
+  #left: Address[] = [];
 
   /** The time for the last handshake, and the last such time that has expired, or 0. */
   #helloTimeoutMs = 0;
@@ -116,41 +124,66 @@ export class Link {
     private readonly random: () => number,
     private readonly listener: LinkListener,
   ) {
-    this.#given = addresses;
-    this.#turn = Math.floor(random() * addresses.length);
+    this.nodes = new Nodes(addresses, random());
   }
 
-  get addresses(): readonly Address[] {
-    return [...this.#given, ...this.#learned];
+  /** Whether as many attempts have failed in a row as the client knows addresses. */
+  get hasTriedAll(): boolean {
+    return this.failures >= this.nodes.addresses.length;
+  }
+
+  get #isInHandshake(): boolean {
+    return this.#pending.some(({ state }) => state !== "dialing");
   }
 
   /** Return whether a connection is still in use. If not, the driver must destroy its socket. */
   uses(connection: Connection): boolean {
-    return connection === this.current || connection === this.#next;
+    return connection === this.current || this.#pending.includes(connection);
+  }
+
+  /** Move to another node. With `continuesSearch`, also avoid the nodes of the previous moves. */
+  leave(continuesSearch = false): void {
+    if (!this.current || this.isLeaving) return;
+    this.isLeaving = true;
+    this.#left = [...(continuesSearch ? this.#left : []), this.current.address];
+    this.nodes.planMove(this.#left);
+    this.nodes.skip(this.current.address);
   }
 
   /** Return a connection to open, if one is needed and it is time for another attempt. */
   dial(): Connection | undefined {
-    const isNeeded = !this.#next && (!this.current || this.isLeaving);
-    if (!isNeeded || this.clock.now < this.#dialAt) return undefined;
-    let address = this.#nextAddress();
-    // The URL may have another name for the node that the client is leaving.
-    if (!this.failures && address.node === this.#node) address = this.#nextAddress();
-    const isHurried = this.failures < this.addresses.length && this.#learned.includes(address);
-    const timeoutMs = isHurried ? HURRIED_TIMEOUT_MS : CONNECT_TIMEOUT_MS;
-    this.#next = new Connection(address, this.clock.awake + timeoutMs);
-    return this.#next;
+    const { awake, now } = this.clock;
+    if ((this.current && !this.isLeaving) || this.#isInHandshake) return undefined;
+    if (now < this.#dialAt || awake < (this.#pending.at(-1)?.headStartUntil ?? 0)) return undefined;
+    const headStartMs = this.nodes.planned.length ? PLANNED_HEAD_START_MS : HEAD_START_MS;
+    const address = this.nodes.choose(this.#pending.map((each) => each.address));
+    if (!address) return undefined;
+    const connection = new Connection(address, awake + CONNECT_TIMEOUT_MS, awake + headStartMs);
+    this.#pending.push(connection);
+    return connection;
   }
 
-  #nextAddress(): Address {
-    return this.addresses[this.#turn++ % this.addresses.length] as Address;
+  /** TCP has connected. The link gives up the connection if another handshake is in progress. */
+  answered(connection: Connection): void {
+    if (this.#isInHandshake) {
+      this.#remove(connection);
+      this.nodes.planned.unshift(connection.address); // a near, frozen node must not always win
+      return;
+    }
+    const isHurried = !this.hasTriedAll && !this.nodes.isGiven(connection.address);
+    connection.state = "connecting";
+    connection.timeoutAt = this.clock.awake + (isHurried ? HURRIED_TIMEOUT_MS : CONNECT_TIMEOUT_MS);
+  }
+
+  #remove(connection: Connection): void {
+    this.#pending = this.#pending.filter((each) => each !== connection);
   }
 
   opened(connection: Connection, hello: Buffer, hasPassword: boolean, hasWorkers: boolean): void {
     const minMs = hasPassword ? PASSWORD_TIMEOUT_MS : CONNECT_TIMEOUT_MS;
     const maxMs = hasWorkers ? MAX_WORKER_HELLO_TIMEOUT_MS : MAX_HELLO_TIMEOUT_MS;
     // A client that fails over first tries each node briefly.
-    const isHurried = this.#node !== 0 && this.failures < this.addresses.length;
+    const isHurried = this.#clusterId !== undefined && !this.hasTriedAll;
     const slowMs = isHurried ? 0 : Math.min(2 * this.#expiredHelloMs, maxMs);
     this.#helloTimeoutMs = Math.max(minMs, slowMs);
     connection.state = "greeting";
@@ -166,9 +199,11 @@ export class Link {
     if (connection === this.current) {
       this.current = undefined;
     } else {
-      const backoffMs = Math.min(FIRST_BACKOFF_MS * 2 ** this.failures++, MAX_BACKOFF_MS);
+      // Sessions expire seconds after an outage, and the nodes that are tried first can be down.
+      const maxMs = MAX_BACKOFF_MS / this.nodes.addresses.length;
+      const backoffMs = Math.min(FIRST_BACKOFF_MS * 2 ** this.failures++, maxMs);
       this.#dialAt = this.clock.now + backoffMs * (1 - this.random() / 2);
-      this.#next = undefined;
+      this.#remove(connection);
     }
   }
 
@@ -184,7 +219,7 @@ export class Link {
       }
     } catch (error) {
       // A node at a learned address may belong to another cluster, with other users.
-      if (error instanceof NotAuthorized && this.#given.includes(connection.address)) {
+      if (error instanceof NotAuthorized && this.nodes.isGiven(connection.address)) {
         this.listener.loginRefused(error);
       }
       this.close((error as Error).message, connection);
@@ -210,15 +245,18 @@ export class Link {
   }
 
   #attach(connection: Connection, members: { clusterId: Buffer; addresses: Address[] }): void {
-    if (!this.#given.includes(connection.address) && !this.#clusterId?.equals(members.clusterId)) {
+    if (!this.nodes.isGiven(connection.address) && !this.#clusterId?.equals(members.clusterId)) {
       throw new Error("the node belongs to another cluster");
     }
     connection.state = "attached";
     connection.timeoutAt = this.clock.awake + SILENCE_TIMEOUT_MS;
-    [this.current, this.#next] = [connection, undefined];
+    [this.current, this.#pending] = [connection, []];
     this.#clusterId = members.clusterId;
-    this.#node = (connection.hello as NodeHello).node;
-    this.#learned = members.addresses.filter((address) => this.#isWorthLearning(address));
+    this.nodes.attached(
+      connection.address,
+      (connection.hello as NodeHello).node,
+      members.addresses,
+    );
     this.isLeaving = false;
     this.isInDoubt = false;
     this.failures = 0;
@@ -227,24 +265,25 @@ export class Link {
     this.listener.attached(connection.hello as NodeHello);
   }
 
-  #isWorthLearning({ host, port }: Address): boolean {
-    const isKnown = this.#given.some((given) => given.host === host && given.port === port);
-    const isWildcard = host === "0.0.0.0" || host === "::";
-    const leadsHere = isLoopback(host) && !isLoopback(this.current?.address.host ?? "");
-    return port > 0 && !isKnown && !isWildcard && !leadsHere;
-  }
-
   /** Close a connection whose node does not respond. */
   checkTimeout(): void {
     const reasons = {
+      dialing: "timed out connecting",
       connecting: "timed out connecting",
       greeting: "handshake timed out: the node has no quorum, or this is not its client port",
       attached: "the node has stopped responding",
     };
-    for (const each of [this.current, this.#next]) {
+    for (const each of [this.current, ...this.#pending]) {
       if (!each || this.clock.awake < each.timeoutAt) continue;
       if (each.state === "greeting") this.#expiredHelloMs = this.#helloTimeoutMs;
+      // A frozen node would accept the next connection, and waste seconds.
+      if (each.state === "attached") this.nodes.skip(each.address);
+      const [dialAt, problem] = [this.#dialAt, this.problem];
       this.close(reasons[each.state], each);
+      if (each.state !== "dialing") continue;
+      // An address that does not answer must not delay the others, or hide the URL's problem.
+      this.#dialAt = dialAt;
+      if (!this.nodes.isGiven(each.address)) this.problem = problem;
     }
   }
 
@@ -254,7 +293,7 @@ export class Link {
     const needsCheck = !this.#isChecked && now > this.#pingedAt + DOUBT_AFTER_MS;
     this.#isChecked = false;
     if (!this.current || now < this.#pingedAt + PING_INTERVAL_MS) return;
-    if (this.current.futilePings++ >= MAX_FUTILE_PINGS) this.isLeaving = true;
+    if (this.current.futilePings++ >= MAX_FUTILE_PINGS) this.leave();
     this.current.write(protocol.encodeRequest(protocol.ping, needsCheck ? CHECK_ID : PING_ID));
     if (!this.current.awaitsLeader) {
       this.current.write(protocol.encodeRequest(protocol.hasLeader, LEADER_ID));
@@ -268,8 +307,4 @@ export class Link {
 function checkLevel(hello: NodeHello): NodeHello {
   if (hello.level < protocol.LEVEL) throw new Error("the node is older than raftd 0.6.0");
   return hello;
-}
-
-function isLoopback(host: string): boolean {
-  return /^(localhost|127(\.\d+){3}|::1)$/i.test(host);
 }

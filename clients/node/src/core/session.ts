@@ -326,8 +326,8 @@ export class Session {
     if ([...this.#lanes.operation.sent.values()].some(isPut)) return;
     const { error, calls } = this.#drained;
     this.#drained = undefined;
-    if (++this.#drainingNodes < this.link.addresses.length) {
-      this.link.isLeaving = true;
+    if (++this.#drainingNodes < this.link.nodes.count) {
+      this.link.leave(this.#drainingNodes > 1);
     } else {
       this.#drainingNodes = 0;
       for (const call of calls) reject(call, error);
@@ -384,7 +384,7 @@ export class Session {
   tick(): void {
     const { link } = this;
     link.checkTimeout();
-    if (link.failures >= link.addresses.length && this.listeners.size) {
+    if (link.hasTriedAll && this.listeners.size) {
       this.#reportOutage(new Unreachable(`no node is reachable; retrying: ${link.problem}`));
     }
     for (const lane of Object.values(this.#lanes)) this.#expire(lane);
