@@ -46,7 +46,7 @@ export class Attempt implements JobContext {
   readonly #successors: Put[] = [];
   readonly #startedAt = performance.now();
   #aborted: JobAborted | undefined;
-  #hasReadSignal = false;
+  #isPastGrace = false;
   /** Stops waiting for the handler. Undefined once the handler has ended. */
   #end: ((ending: Ending) => void) | undefined;
   #abortTimer: NodeJS.Timeout | undefined;
@@ -62,16 +62,15 @@ export class Attempt implements JobContext {
   }
 
   get signal(): AbortSignal {
-    this.#hasReadSignal = true;
     return this.#controller.signal;
   }
 
   async callHandler(): Promise<void> {
     try {
       const value = await this.host.handler(this.#job);
-      // A handler can obey its signal by returning, and its job must then not count as done.
-      const mayBeUnfinished = this.#aborted?.reason === "stopped" && this.#hasReadSignal;
-      this.#end?.(mayBeUnfinished || kindOf(value) ? { thrown: value } : { value });
+      // A handler can give up by returning, even without reading its signal: the application may
+      // have its own flag. The job must then not count as done.
+      this.#end?.(this.#isPastGrace || kindOf(value) ? { thrown: value } : { value });
     } catch (thrown) {
       this.#end?.({ thrown });
     }
@@ -89,6 +88,7 @@ export class Attempt implements JobContext {
   abort(reason: AbortReason): void {
     const aborted = new JobAborted(reason);
     this.#aborted ??= aborted;
+    this.#isPastGrace ||= reason === "stopped";
     if (!this.#end) return;
     this.#controller.abort(aborted);
     this.#abortTimer ??= setTimeout(() => this.abandon(), ABORT_TIMEOUT_MS);

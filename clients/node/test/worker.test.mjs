@@ -250,7 +250,7 @@ test("stop waits briefly for aborted handlers, and reports those that still run"
   const handlers = {
     throws: (job) => hang(job).finally(() => sleep(20).then(() => events.emit("clean"))),
     returns: (job) => once(job.signal, "abort"),
-    finishes: () => isClean,
+    readsOwnFlag: () => isClean,
     ignores: () => new Promise(() => {}),
   };
   const payloads = Object.keys(handlers).map((json) => ({ json }));
@@ -266,7 +266,7 @@ test("stop waits briefly for aborted handlers, and reports those that still run"
   const jobs = await Promise.all(ids.map((id) => queue.peek(id)));
   assert.deepEqual(
     jobs.map((job) => job && `${job.state} ${job.failures}`),
-    ["ready 0", "ready 0", undefined, "ready 0"],
+    ["ready 0", "ready 0", "ready 0", "ready 0"],
   );
 });
 
