@@ -22,8 +22,8 @@ _FROZEN_S = 3.0
 #: to run, their reservations have expired by then.
 _MAX_FROZEN_S = 60.0
 #: Offsets of the flags, of the minimum number of processes, and of the number of slots.
-_BEAT, _HAS_LOADED, _HAS_RUN_JOBS, _IS_RETIRING, _IS_WAITING, _MIN_PROCESSES = range(6)
-_SLOTS, _HEADER_BYTES = 12, 16
+_BEAT, _HAS_IMPORTED, _HAS_LOADED, _HAS_RUN_JOBS, _IS_RETIRING, _IS_WAITING = range(6)
+_MIN_PROCESSES, _SLOTS, _HEADER_BYTES = 6, 12, 16
 #: A running call: the id of its job, or 0, the monotonic time at which its time limit expires, the
 #: number of its job's failed attempts, and its tube, which the supervisor may not know.
 _CALL = Struct("QdQ208p")
@@ -62,6 +62,9 @@ class Heartbeat:
     def beat(self) -> None:
         self._memory[_BEAT] = True
 
+    def imports_ended(self) -> None:
+        self._memory[_HAS_IMPORTED] = True
+
     def functions_loaded(self, min_processes: int = 1) -> None:
         self._memory[_MIN_PROCESSES] = min_processes
         self._memory[_HAS_LOADED] = True
@@ -95,6 +98,11 @@ class Heartbeat:
         self._free_offsets.append(offset)
 
     # -- the supervisor -----------------------------------------------------------------------
+
+    @property
+    def has_imported(self) -> bool:
+        """Whether the process has imported its functions. It enters its lifespans next."""
+        return bool(self._memory[_HAS_IMPORTED])
 
     @property
     def has_loaded(self) -> bool:

@@ -263,8 +263,10 @@ class Processes:
         event = f"worker process {pid} {'was killed' if was_killed else event}"
         self._failures += heartbeat.find_failures(event)
         is_alone = self._count == 1 and not child.lineage
+        # An import can exit with the same status.
+        has_lifespan_failed = code == LIFESPAN_STATUS and heartbeat.has_imported
         # After the first job, any status can come from a function rather than from the worker.
-        is_crash = code < 0 or code == LIFESPAN_STATUS or heartbeat.has_run_jobs or not is_alone
+        is_crash = code < 0 or has_lifespan_failed or heartbeat.has_run_jobs or not is_alone
         is_stuck = was_killed or code == STUCK_STATUS
         if self._options.is_burst and heartbeat.is_retiring and not is_stuck:
             self._status = max(self._status, status)  # its replacement must not hide a crash
@@ -279,7 +281,7 @@ class Processes:
             else:
                 self._starts.append((0.0, child.lineage))
         elif (code == USAGE_STATUS and not heartbeat.has_run_jobs) or (
-            code == LIFESPAN_STATUS and not child.lineage.has_loaded
+            has_lifespan_failed and not child.lineage.has_loaded
         ):
             self._cannot_start, self._status = True, code
             self._stop(signal.SIGTERM)

@@ -138,6 +138,37 @@ def test_replacement_whose_lifespan_fails_is_restarted(workers, queue, processes
     workers.wait_for("done b")
 
 
+EXITING_IMPORT = """
+import os, sys
+from contextlib import suppress
+from tasks import note, work
+
+with suppress(FileNotFoundError):
+    os.remove("exit")
+    sys.exit(3)
+note("imported")
+"""
+
+
+@pytest.mark.extended
+def test_import_that_exits_with_status_3_is_restarted_beside_other_processes(workers):
+    (workers.directory / "exiting.py").write_text(EXITING_IMPORT)
+    (workers.directory / "exit").touch()
+    worker = workers.start("exiting:work", "--processes", "2")
+    worker.read_until("exited with status 3; restarting it")
+    workers.wait_for("imported", 2)
+
+
+@pytest.mark.extended
+def test_import_that_exits_with_status_3_ends_a_worker_with_one_process(workers, queue):
+    (workers.directory / "exiting.py").write_text(EXITING_IMPORT)
+    worker = workers.start("exiting:work", "--max-jobs", "1", "--threads", "1")
+    workers.wait_for("imported")
+    (workers.directory / "exit").touch()
+    queue.put(workers.tube, "a")
+    assert workers.wait(worker)[0] == 3
+
+
 @pytest.mark.extended
 def test_signal_ends_a_lifespan_that_hangs(workers):
     worker = workers.start("tasks:work", "--lifespan", "resources:hanging")

@@ -191,6 +191,7 @@ def _run(
     if argv:
         functions = dict.fromkeys(options.tubes, CommandRunner(argv))
     functions = {tube: functions[tube] for tube in options.tubes}
+    heartbeat.imports_ended()
     with closing(asyncio.Runner()) as runner:
         loop = runner.get_loop() if any(map(is_async, functions.values())) else None
         with _open_lifespans(runner, lifespan, applications) as lifespans:
