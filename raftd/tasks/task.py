@@ -72,7 +72,7 @@ class Task(ABC, Generic[P, R]):
             raise TypeError("unique cannot be combined with parent or open_for")
         return task
 
-    @must_be_awaited("in an ordinary function, call put_sync()")
+    @must_be_awaited("in an ordinary function, call put_sync()", can_start_later=True)
     async def put(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[R]:
         """Put a job that calls the function with these arguments. Raises RaftdError.
 

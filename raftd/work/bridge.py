@@ -41,7 +41,7 @@ class BridgedJob(AsyncJob):
         job.on_cancelled(partial(self._notify, self._on_cancelled))
 
     # Without `await`, these calls would be lost, and the job would count as done.
-    put_sibling = must_be_awaited(_ADVICE)(AsyncJob.put_sibling)
+    put_sibling = must_be_awaited(_ADVICE, can_start_later=True)(AsyncJob.put_sibling)
     release = must_be_awaited(_ADVICE)(AsyncJob.release)
     snooze = must_be_awaited(_ADVICE)(AsyncJob.snooze)
     fail = must_be_awaited(_ADVICE)(AsyncJob.fail)

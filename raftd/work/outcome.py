@@ -161,7 +161,7 @@ class Attempt:
             yield
         except BaseException as error:  # sys.exit() must fail the job, not stop the worker
             self.error = remove_own_frames(explain_wrong_retry(error))
-        if pending and (mistake := find_missing_await(pending)) and self.error is None:
+        if pending and (mistake := find_missing_await(pending, self.value)) and self.error is None:
             self.error = mistake
         unawaited.reset(outer)
         current_attempt.reset(previous)

@@ -154,6 +154,51 @@ def test_missing_await_fails_the_attempt(node, queue, call):
     assert "() was called without `await`" in queue.peek(job).error
 
 
+async def await_later(call):
+    await asyncio.sleep(0)
+    await call
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        asyncio.create_task,
+        asyncio.ensure_future,
+        asyncio.gather,
+        lambda call: asyncio.create_task(await_later(call)),
+        lambda call: asyncio.create_task(asyncio.wait_for(call, 20)),
+        lambda call: asyncio.run_coroutine_threadsafe(call, asyncio.get_running_loop()),
+    ],
+)
+def test_put_in_a_background_task_is_not_a_missing_await(node, queue, schedule):
+    futures = []
+
+    async def handler(job):
+        if futures:
+            await asyncio.wrap_future(futures[0])
+        else:
+            futures.append(schedule(job.put_sibling("next", "a")))
+
+    queue.put_many("mail", ["put", "wait"])
+    assert [run.outcome for run in run_jobs(node.url, "mail", handler)] == ["done"] * 2
+    assert queue.stats("next").ready == 1
+
+
+def test_call_that_is_returned_or_would_finish_the_job_too_late_is_a_missing_await(node, queue):
+    tasks = []
+
+    async def handler(job):
+        if job.text == "return":
+            return [job.put_sibling("next", "a")]
+        tasks.append(asyncio.create_task(job.delete(put=[Successor("next", "a")])))
+        tasks[0].add_done_callback(asyncio.Task.exception)
+        return None
+
+    queue.put_many("mail", ["return", "delete"])
+    runs = run_jobs(node.url, "mail", handler, raise_errors=False)
+    assert ["without `await`" in str(run.error) for run in runs] == [True] * 2
+
+
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 def test_harmless_calls_without_await_do_not_fail_the_attempt(node, queue):
     async def finish(job):

@@ -2,26 +2,42 @@
 
 from __future__ import annotations
 
+import gc
+import sys
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
 from types import MethodType
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 _Coroutine = Coroutine[Any, Any, Any]
-#: The coroutines that a function has not started, with the error message for each.
-Unawaited = dict[_Coroutine, str]
 _Method = TypeVar("_Method", bound=Callable[..., _Coroutine])
+#: The references to a coroutine that only its `_Call` has: that field, and `getrefcount`'s own.
+_OWN_REFERENCES = 2
+
+
+class _Call(NamedTuple):
+    coroutine: _Coroutine
+    error: str
+    #: Whether the call still has its effect after the worker has finished the job.
+    can_start_later: bool
+
+
+#: The calls that a function has not started, by arbitrary keys.
+Unawaited = dict[object, _Call]
 
 unawaited: ContextVar[Unawaited | None] = ContextVar("raftd_unawaited", default=None)
 
 
-def must_be_awaited(advice: str) -> Callable[[_Method], _Method]:
-    """Decorate an `async def` method. If a function calls it without `await`, its attempt fails."""
+def must_be_awaited(advice: str, can_start_later: bool = False) -> Callable[[_Method], _Method]:
+    """Decorate an `async def` method. If a function calls it without `await`, its attempt fails.
+
+    With `can_start_later`, the function can also pass the call on, for example to `create_task`.
+    """
 
     def decorate(method: _Method) -> _Method:
-        return cast(_Method, _WatchedMethod(method, advice))
+        return cast(_Method, _WatchedMethod(method, advice, can_start_later))
 
     return decorate
 
@@ -29,9 +45,11 @@ def must_be_awaited(advice: str) -> Callable[[_Method], _Method]:
 class _WatchedMethod:
     """Outside of an attempt, the method is unchanged, so that frameworks still see `async def`."""
 
-    def __init__(self, method: Callable[..., _Coroutine], advice: str) -> None:
+    def __init__(
+        self, method: Callable[..., _Coroutine], advice: str, can_start_later: bool
+    ) -> None:
         self.__func__ = method
-        self._advice = advice
+        self._options = method.__name__, advice, can_start_later
 
     def __get__(self, instance: object, owner: type) -> Callable[..., _Coroutine]:
         if instance is None:
@@ -40,26 +58,42 @@ class _WatchedMethod:
         return method if unawaited.get() is None else partial(self._call, method)
 
     def _call(self, method: Callable[..., _Coroutine], /, *args: Any, **kwargs: Any) -> _Coroutine:
-        return watch(partial(method, *args, **kwargs), self.__func__.__name__, self._advice)
+        return watch(partial(method, *args, **kwargs), *self._options)
 
 
-def watch(call: Callable[[], _Coroutine], name: str, advice: str) -> _Coroutine:
+def watch(
+    call: Callable[[], _Coroutine], name: str, advice: str, can_start_later: bool = False
+) -> _Coroutine:
     """Return a coroutine for `call` that the running function must await."""
     if (pending := unawaited.get()) is None:
         return call()
 
     async def run() -> Any:
-        del pending[created.pop()]  # a reference to itself would keep the arguments in memory
+        del pending[call]
         return await call()
 
-    created = [coroutine := run()]
-    pending[coroutine] = f"{name}() was called without `await`, so it had no effect; {advice}"
-    return coroutine
+    error = f"{name}() was called without `await`, so it had no effect; {advice}"
+    pending[call] = _Call(run(), error, can_start_later)
+    return pending[call].coroutine
 
 
-def find_missing_await(pending: Unawaited) -> RuntimeError | None:
-    """Close the coroutines that a function has not awaited, and return the error of the first."""
-    unstarted = [item for item in list(pending) if getcoroutinestate(item) == CORO_CREATED]
-    for coroutine in unstarted:
-        coroutine.close()
-    return RuntimeError(pending[unstarted[0]]) if unstarted else None
+def find_missing_await(pending: Unawaited, result: object) -> RuntimeError | None:
+    """Close the lost calls of a function that has returned `result`. Return the first error.
+
+    A call that can start later is lost only if nothing refers to it, or if it is in the result.
+    Looking for its task would not do, because it can be nested in a call such as `wait_for`.
+    """
+    returned = set(map(id, gc.get_referents(result)))
+    lost = [
+        call
+        for call in list(pending.values())
+        if getcoroutinestate(call.coroutine) == CORO_CREATED
+        and (
+            not call.can_start_later
+            or sys.getrefcount(call.coroutine) <= _OWN_REFERENCES
+            or id(call.coroutine) in returned
+        )
+    ]
+    for call in lost:
+        call.coroutine.close()
+    return RuntimeError(lost[0].error) if lost else None
