@@ -7,8 +7,9 @@ import atexit
 import os
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from itertools import cycle
 from typing import Any, cast
 
@@ -32,6 +33,8 @@ from raftd.work.startup.loading import split_tubes
 _SHORTEST_DELAY_S = 0.001
 #: The runners of `async def` handlers, by process and thread.
 _runners: dict[tuple[int, int], asyncio.Runner] = {}
+#: The calls that the handlers of the current `_Run` have passed to the threads of the event loop.
+_thread_calls: ContextVar[list[Future[Any]]] = ContextVar("raftd_thread_calls")
 
 
 class JobRun(msgspec.Struct, frozen=True):
@@ -68,6 +71,15 @@ class _ObservedAsyncJob(BridgedJob):
         return result
 
 
+class _Executor(ThreadPoolExecutor):
+    """The default executor of a shared event loop. It outlives each run, as the loop does."""
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        future = super().submit(function, *args, **kwargs)
+        _thread_calls.get([]).append(future)
+        return future
+
+
 def run_jobs(
     url: str,
     tube: str,
@@ -83,7 +95,8 @@ def run_jobs(
     false. An unexpected exception fails its job and is then raised, unless `raise_errors` is false.
 
     The `async def` handlers of all calls share an event loop, so they can share a pool of
-    connections. In a running loop, use `run_async_jobs`.
+    connections. The function returns when the calls that they have passed to the loop's threads,
+    as with `asyncio.to_thread`, have ended. In a running loop, use `run_async_jobs`.
     """
     if is_async(handler):
         _reject_running_loop("run_async_jobs")
@@ -147,7 +160,29 @@ def _find_runner() -> asyncio.Runner:
     """Return the runner of this thread. It does not replace the thread's current event loop."""
     if (key := (os.getpid(), threading.get_ident())) not in _runners:
         _runners[key] = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+        _runners[key].get_loop().set_default_executor(_Executor(thread_name_prefix="asyncio"))
     return _runners[key]
+
+
+@contextmanager
+def _join_threads() -> Iterator[None]:
+    """Wait for the calls that the handlers in the block have left in the loop's threads.
+
+    The loop runs meanwhile, because a call can need it. The threads of a lifespan can run for as
+    long as the lifespan is open, so they are not included.
+    """
+    calls: list[Future[Any]] = []
+    previous = _thread_calls.set(calls)
+    try:
+        yield
+    finally:
+        _thread_calls.reset(previous)
+        if not all(call.done() for call in calls):
+            _find_runner().run(_wait_for_calls(calls))
+
+
+async def _wait_for_calls(calls: list[Future[Any]]) -> None:
+    await asyncio.gather(*map(asyncio.wrap_future, calls), return_exceptions=True)
 
 
 @atexit.register
@@ -170,7 +205,7 @@ class _Run:
         self._runs: dict[int, JobRun] = {}
 
     def run(self) -> list[JobRun]:
-        with Client(self._url) as client:
+        with _join_threads(), Client(self._url) as client:
             for attempt, handler in self._reserve(client):
                 if is_async(handler):
                     _find_runner().run(_call_in_task(attempt, handler), context=copy_context())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import multiprocessing
 import pickle
+import threading
 from contextlib import asynccontextmanager, nullcontext
 
 import pytest
@@ -150,6 +151,25 @@ def test_put_without_await_fails_the_attempt(app):
     forget.put_sync()
     with pytest.raises(RuntimeError, match=r"put\(\) was called without `await`.*put_sync"):
         run_tasks(app.url, app)
+
+
+def test_run_does_not_wait_for_the_threads_of_its_lifespan(app):
+    @asynccontextmanager
+    async def lifespan():
+        stop = threading.Event()
+        listener = asyncio.create_task(asyncio.to_thread(stop.wait, 20))
+        yield
+        stop.set()
+        assert await listener
+
+    app = App(app.name, lifespan=lifespan, url=app.url)
+
+    @app.task
+    async def pause() -> None:
+        await asyncio.sleep(0)
+
+    pause.put_sync()
+    assert list_outcomes(app) == ["done"]
 
 
 def test_lifespan_surrounds_each_run(app):

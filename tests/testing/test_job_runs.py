@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import nullcontext
 
 import pytest
 from pydantic import BaseModel, Field
@@ -197,6 +198,27 @@ def test_call_that_is_returned_or_would_finish_the_job_too_late_is_a_missing_awa
     queue.put_many("mail", ["return", "delete"])
     runs = run_jobs(node.url, "mail", handler, raise_errors=False)
     assert ["without `await`" in str(run.error) for run in runs] == [True] * 2
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_run_ends_after_the_threads_of_its_handlers(node, queue, has_failed):
+    loops, ended = [], []
+
+    def send(loop):
+        # This needs the loop, and outlasts the rest of the run.
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0.2), loop).result(20)
+        ended.append(loop)
+
+    async def handler(job):
+        loops.append(loop := asyncio.get_running_loop())
+        loop.run_in_executor(None, send, loop)
+        assert not has_failed
+
+    for _ in range(2):
+        queue.put("mail", "a")
+        with pytest.raises(AssertionError) if has_failed else nullcontext():
+            run_jobs(node.url, "mail", handler)
+        assert ended == loops == [loops[0]] * len(loops)
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
