@@ -6,9 +6,11 @@ Times are in milliseconds of log time.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
+
+from raftd.schema.levels import Since
 
 
 class Right(StrEnum):
@@ -152,7 +154,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     """An audit log record.
 
     `user` ("" if unauthenticated) performed the action `what` on the target `to` through `node`.
-    `number` is the record's sequence number and `index` is its log index.
+    `number` is the record's sequence number and `index` is its log index. `jobs` is the number of
+    jobs that the action has removed.
     """
 
     number: int
@@ -162,3 +165,4 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     node: int
     what: str
     to: str
+    jobs: Annotated[int, Since(12)] = 0

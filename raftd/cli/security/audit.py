@@ -25,6 +25,8 @@ from raftd.cli.support.times import format_span
 def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat | None) -> None:
     """Show changes to users, grants, members, policies, schedules and tubes, newest first.
 
+    For jobs that were deleted or cancelled in bulk, `jobs` is their number.
+
     The cluster keeps the last 10,000 user, grant and membership changes, and the last 10,000 other
     changes.
     """
@@ -42,7 +44,8 @@ def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat |
             record.to,
             record.node,
             record.index,
+            f"{record.jobs:,}" if record.jobs else "",
         )
         for record in records
     )
-    print_table(("age", "user", "action", "target", "node", "entry"), cells)
+    print_table(("age", "user", "action", "target", "node", "entry", "jobs"), cells)

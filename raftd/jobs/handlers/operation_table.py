@@ -37,6 +37,7 @@ from raftd.jobs.handlers import (
 from raftd.jobs.handlers import job_operations as jobs
 from raftd.jobs.handlers import tube_operations as tubes
 from raftd.jobs.levels import old_requests
+from raftd.jobs.model.job import JobState
 from raftd.jobs.model.session import AnySession, ClientSession, ConnectionSession
 from raftd.jobs.sessions import clients, connections, subscriptions, workers
 from raftd.jobs.state import Queue
@@ -101,13 +102,32 @@ def _for_each_job(change: Callable[..., r.Reply]) -> Transition:
     return apply
 
 
-_delete_each = _for_each_job(jobs.delete)
+_delete_each, _cancel_each = _for_each_job(jobs.delete), _for_each_job(jobs.cancel)
 
 
 def _delete(queue: Queue, session: AnySession, delete: o.Delete) -> r.Reply | None:
     needs_space = delete.result and not queue.rules.has_budgets
     rejection = old_requests.admit_results(queue, session, delete) if needs_space else None
+    for _, token in delete.jobs:  # this loop is the only cost of the audit log for a worker
+        if not token and queue.rules.audits_removals:
+            return _delete_queued(queue, session, delete)
     return rejection or _delete_each(queue, session, delete)
+
+
+def _delete_queued(queue: Queue, session: AnySession, delete: o.Delete) -> r.Reply | None:
+    """Apply a delete that can remove jobs without their reservations."""
+    named = (queue.jobs.get(id) for id, _ in delete.jobs)
+    queued = (job for job in named if job is not None and job.state is not JobState.RESERVED)
+    with audit.record_removals(queue, session, "delete-jobs", queued, len(delete.jobs) > 1):
+        return _delete_each(queue, session, delete)
+
+
+def _cancel(queue: Queue, session: AnySession, cancel: o.CancelJobs) -> r.Reply | None:
+    if not queue.rules.audits_removals:
+        return _cancel_each(queue, session, cancel)
+    named = (job for id in cancel.jobs if (job := queue.jobs.get(id)) is not None)
+    with audit.record_removals(queue, session, "cancel-jobs", named, len(cancel.jobs) > 1):
+        return _cancel_each(queue, session, cancel)
 
 
 #: Translations from connection commands to operations.
@@ -136,6 +156,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.StopReserving: (subscriptions.stop_reserving, require_user),
     **{kind: (_for_each_job(change), require_user) for kind, change in jobs.JOB_HANDLERS.items()},
     o.Delete: (_delete, require_user),
+    o.CancelJobs: (_cancel, require_user),
     o.ReportAttempt: (jobs.report_attempt, require(Right.WORK)),
     o.Kick: (jobs.kick, require(Right.MANAGE)),
     o.Pause: (tubes.pause, require(Right.MANAGE)),

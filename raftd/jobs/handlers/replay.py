@@ -74,7 +74,11 @@ def replay(queue: Queue, session: AnySession, operation: Replay) -> r.Replayed:
         lambda job: is_selected(queue, selection, job),
         lambda job: _replay_job(queue, session, operation, job),
     )
-    _record(queue, session, f"replay-{operation.action}", selection.tube, after, reply)
+    action = f"replay-{operation.action}"
+    if operation.action == "delete" and queue.rules.audits_removals:
+        _record_removal(queue, session, action, selection.tube, not (after or ids), reply)
+    else:
+        _record(queue, session, action, selection.tube, after, reply)
     return reply
 
 
@@ -97,7 +101,11 @@ def clear(queue: Queue, session: AnySession, operation: Clear) -> r.Replayed:
         lambda job: job.tube is tube and job.state is JobState[state.upper()],
         lambda job: type(job_operations.delete(queue, session, job.id)) is r.Deleted,
     )
-    if not queue.rules.has_kept_data or not released_clients.is_cleared_routinely(tube.name):
+    if queue.rules.has_kept_data and released_clients.is_cleared_routinely(tube.name):
+        return reply
+    if queue.rules.audits_removals:
+        _record_removal(queue, session, f"clear-{state}", tube.name, not after, reply)
+    else:
         _record(queue, session, f"clear-{state}", tube.name, after, reply)
     return reply
 
@@ -144,6 +152,16 @@ def _record(
     is_rejected = reply.skipped and not reply.done and queue.rules.omits_skipped_replays
     if not is_continued and not is_rejected:
         audit.record(queue, session, action, tube)
+
+
+def _record_removal(
+    queue: Queue, session: AnySession, action: str, tube: str, is_first: bool, reply: r.Replayed
+) -> None:
+    """Add an audit record for the first step of a removal, and count the jobs of further steps."""
+    if reply.skipped and not reply.done:
+        return
+    if is_first or not audit.add_to_recent(queue, session, action, tube, reply.done):
+        audit.record(queue, session, action, tube, jobs=reply.done)
 
 
 def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) -> bool:

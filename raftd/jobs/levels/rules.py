@@ -134,6 +134,9 @@ class Rules(Struct, frozen=True):
     #: Closing a parent can be repeated after the parent has run.
     closes_ended_parents: Annotated[bool, Since(11)]
 
+    #: The audit log records each removal of jobs in bulk, with the number of jobs.
+    audits_removals: Annotated[bool, Since(12)]
+
 
 @cache
 def select_rules(level: int) -> Rules:

@@ -415,6 +415,7 @@ def audit(machine: StateMachine, now_ms: int, before: int, max_records: int) -> 
             record.node,
             record.what,
             record.to,
+            record.jobs,
         )
         for record in found[:max_records]
     ]

@@ -106,6 +106,7 @@ function auditLog(view) {
         { label: "User", cell: (record) => record.user || "–" },
         { label: "Action", cell: (record) => record.what },
         { label: "Object", cell: (record) => record.to },
+        { label: "Jobs", number: true, cell: (record) => (record.jobs ? count(record.jobs) : "") },
         { label: "Node", number: true, cell: (record) => record.node },
       ],
       rows: records.records,

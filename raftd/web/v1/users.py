@@ -44,7 +44,8 @@ class UserList(Struct):
 
 class RecordView(Struct):
     """An audit record: the action, its target, the user ("" without authentication), the node that
-    received the request, and the log entry. Records are numbered consecutively."""
+    received the request, and the log entry. Records are numbered consecutively. `jobs` is the
+    number of jobs that the action has removed."""
 
     number: int
     entry: int
@@ -53,6 +54,7 @@ class RecordView(Struct):
     node: int
     what: str
     to: str
+    jobs: int
 
 
 class RecordList(Struct):
@@ -110,6 +112,7 @@ class UsersApi(QueueApi):
                     record.node,
                     record.what,
                     record.to,
+                    record.jobs,
                 )
                 for record in found.records
             ]

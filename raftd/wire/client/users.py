@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from raftd.schema.levels import Since
 from raftd.schema.users import Change, Grant, Quota
 from raftd.wire.client.base import BaseMessage, BaseRequest
 
@@ -74,7 +77,7 @@ class AuditRecord(BaseMessage, frozen=True):
     """An audit record: `user` performed the action `what` on the target `to` through `node`.
 
     `number` increases by one with each record. `index` is the index of the log entry, and `ago_ms`
-    the log time elapsed since that entry.
+    the log time elapsed since that entry. `jobs` is the number of jobs that the action has removed.
     """
 
     number: int
@@ -84,6 +87,7 @@ class AuditRecord(BaseMessage, frozen=True):
     node: int
     what: str
     to: str
+    jobs: Annotated[int, Since(12)] = 0
 
 
 class AuditFound(BaseMessage, frozen=True, tag=58):

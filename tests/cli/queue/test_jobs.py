@@ -607,3 +607,13 @@ def test_schedule_show_separates_names_from_values_and_replaces_control_characte
     queue.set_schedule(tube, None)
     assert ["body", "a?b"] in lines
     assert ["body", "omittedFalse"] not in lines
+
+
+@pytest.mark.parametrize("verb", ["delete", "cancel"])
+def test_removal_of_all_jobs_has_one_audit_record_with_their_number(raftd, queue, tube, verb):
+    queue.put_many(tube, ["x"] * 401)  # the last request names a single job
+    assert raftd("jobs", tube, f"--{verb}", "--all") == "401\n"
+    records = map(json.loads, raftd("audit", "--json").splitlines())
+    found = [(record["what"], record["jobs"]) for record in records if record["to"] == tube]
+    assert found == [(f"{verb}-jobs", 401)]
+    assert raftd("audit", "--limit", 1).split()[-1] == "401"

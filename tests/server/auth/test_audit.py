@@ -46,3 +46,16 @@ def test_refused_request_of_client_protocol_is_recorded_as_refused(listeners):
         "remove-member node 9",
         "remove-member-refused node 9",
     ]
+
+
+@pytest.mark.parametrize("verb", ["delete", "cancel"])
+def test_removal_over_http_is_recorded_with_its_user_and_count(listeners, verb):
+    def request(*arguments):
+        return json.loads(listeners.http().request(*arguments[:2], TOKEN, *arguments[2:])[1])
+
+    for _ in range(3):
+        request("POST", "/v1/tubes/mail/jobs", {"body": "x"})
+    request("POST", f"/v1/jobs/{verb}", {"ids": [1, 2, 3]})
+    record = request("GET", "/v1/audit")["records"][0]
+    assert (record["user"], record["what"], record["to"]) == ("root", f"{verb}-jobs", "mail")
+    assert record["jobs"] == 3

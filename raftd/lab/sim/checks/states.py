@@ -330,6 +330,12 @@ def _check_departures(model: Model, machine: StateMachine, node: int) -> None:
     )
     expected = Counter(departure for _, departure in model.departures)
     require(counts == expected, "I61", f"node {node} counts {+counts}, not {expected}")
+    audited = sum(record.jobs for record in machine.access.tube_audit_records)
+    require(
+        model.audited <= audited <= model.audited + model.maybe_audited,
+        "I61",
+        f"the audit log of node {node} counts {audited} removed jobs, not {model.audited}",
+    )
     for id, departure in model.departures:
         if id not in machine.jobs and machine.tracking.endings.find(id) is None:
             raise Violation(f"I61: job {id} ({departure}) has no outcome on node {node}")

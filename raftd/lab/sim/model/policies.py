@@ -564,7 +564,7 @@ def replay(
     after: int,
     ids: Any = (),
 ) -> list[Any]:
-    return _process_page(
+    reply = _process_page(
         model,
         after,
         selection[5],
@@ -572,6 +572,9 @@ def replay(
         lambda job: _is_selected(model, selection, job),
         lambda job: _replay_job(model, key, action, to or job["origin"], job),
     )
+    if action == "delete":
+        tracking.count_removal(model, selection[0], reply[1])
+    return reply
 
 
 def clear(
@@ -579,7 +582,7 @@ def clear(
 ) -> list[Any]:
     selected = [job["id"] for job in model.in_state(state, tube)]
     ids = sorted(selected if len(selected) < _MAX_SCANNED else model.jobs)
-    return _process_page(
+    reply = _process_page(
         model,
         after,
         up_to,
@@ -587,6 +590,8 @@ def clear(
         lambda job: job in model.in_state(state, tube),
         lambda job: model.run_line_command(_DELETE, key, job["id"], 0) != [_NOT_FOUND],
     )
+    tracking.count_removal(model, tube, reply[1])
+    return reply
 
 
 def _process_page(

@@ -147,6 +147,8 @@ class Model:
         self.space["swept"], self.is_sweep_due = None, False
         self.space |= dict.fromkeys(("disk limit", "disk minimum", "set base", "idle before"), 0)
         self.usage, self.evicted = [0] * 3, [0] * 6
+        #: Numbers of removed jobs that the audit log must count, and that it may count too.
+        self.audited = self.maybe_audited = 0
         #: The owner of the results of each parent's children.
         self.set_owners: dict[int, str] = {}
         self.level = 0

@@ -698,6 +698,13 @@ def _for_each_job(tag: int, change: Any) -> Any:
         args = args[:1] if tag == DELETE else args  # reports do not affect the state
         if tag == DELETE and (refusal := puts.admit_results(model, key, jobs, *args)):
             return refusal
+        named = {job[0]: model.jobs[job[0]] for job in jobs if job[0] in model.jobs}
+        removable = {
+            id: job["tube"]
+            for id, job in named.items()
+            if (tag == CANCEL_JOBS and not job["cancelled"])
+            or (tag == DELETE and job["state"] != "reserved")
+        }
         replies = [
             rights.check_job(model, key, tag, *job) or change(model, key, *job, *args)
             for job in jobs
@@ -707,6 +714,9 @@ def _for_each_job(tag: int, change: Any) -> Any:
             for job, reply in zip(jobs, replies, strict=True)
             if reply in ([NOT_FOUND], [access.NOT_AUTHORIZED])
         ]
+        for job_id, tube in removable.items():
+            if job_id not in model.jobs or model.jobs[job_id]["cancelled"]:
+                tracking.count_removal(model, tube, 1, is_bulk=len(jobs) > 1)
         for job in jobs:
             if len(job) > 1 and job[0] in unchanged:
                 rights.expire_if_revoked(model, key, *job)

@@ -21,6 +21,7 @@ OUTCOMES = {
     **dict.fromkeys(("value-evicted", "value-overwritten"), "removed"),
 }
 NAMES_LEVEL = 11
+_AUDIT_LEVEL = 12
 _MAX_FAILURES = 5
 _MAX_FAILURE_LENGTH = 200
 _MAX_TRACEBACK = 4_096
@@ -187,3 +188,13 @@ def find_jobs(model: Model, search: list[Any], after: int, up_to: int) -> list[i
             for name, value in headers
         )
     ]
+
+
+def count_removal(model: Model, tube: str, jobs: int, is_bulk: bool = True) -> None:
+    """Count jobs that a user has removed. The model does not keep the audit records themselves."""
+    if model.level < _AUDIT_LEVEL:
+        return
+    if is_bulk and not tube.startswith(("results;", "kombu;")):
+        model.audited += jobs
+    else:
+        model.maybe_audited += jobs

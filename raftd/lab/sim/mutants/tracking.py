@@ -21,7 +21,7 @@ from raftd.jobs.tracking.departures import Departure, Endings
 from raftd.jobs.tracking.job_details import DetailsTable, LinkKeysTable
 from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
-from raftd.lab.sim.mutants.registry import mutant
+from raftd.lab.sim.mutants.registry import disable_rule, mutant
 from raftd.node.gateway.job_waits import JobWaits
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.schema import operations as o
@@ -198,3 +198,10 @@ def _error_of_a_lost_worker_not_stored(original: Any) -> Any:
 @mutant("backoff for beanstalkd clients", AnySession, "is_connection", focus=_LOST_WORKERS)
 def _backoff_for_beanstalkd_clients(original: Any) -> Any:
     return False
+
+
+disable_rule(
+    "removal in bulk not audited",
+    "audits_removals",
+    Focus({"session put": 40, "session reserve": 120, "session finish": 120}),
+)
