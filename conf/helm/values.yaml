@@ -89,5 +89,6 @@ stopTimeoutSeconds: 3600
 #   KIND        such as StatefulSet, Service, Job or Secret, and also Pod and Container in templates
 #   KIND/NAME   a resource by its full name, a Pod by its component (node, setup, renew, backup or
 #               test), or a Container by its name (raftd for a node, otherwise the component)
-# Lists whose items have names are merged by name, and other lists are replaced. Null removes a key.
+# Lists whose items have names are merged by name, and volume mounts by their mountPath. Other lists
+# are replaced, and null removes a key.
 merge: {}

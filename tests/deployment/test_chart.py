@@ -191,6 +191,21 @@ def test_merge_changes_only_what_it_names(everything):
     assert merged == expected
 
 
+def test_merge_identifies_a_mount_by_its_path(everything):
+    def find_mounts(resources):
+        pod = resources["StatefulSet", "jobs-raftd"]["spec"]["template"]["spec"]
+        return pod["containers"][0]["volumeMounts"]
+
+    second = {"name": "data", "mountPath": "/tmp", "subPath": "tmp"}
+    changes = [second, {"name": "data", "readOnly": False}, {"mountPath": "/tls", "name": "own"}]
+    changes.append({"mountPath": "/setup", "readOnly": None})
+    data, config, tls, setup = deepcopy(find_mounts(everything))
+    del setup["readOnly"]
+    merged = render(merge={"Container/raftd": {"volumeMounts": changes}})
+    expected = [data | {"readOnly": False}, config, tls | {"name": "own"}, setup, second]
+    assert find_mounts(merged) == expected
+
+
 def test_merge_reaches_all_resources_pods_containers_jobs_and_secrets():
     merge = {
         "all": {"metadata": {"labels": {"cost": "7"}}},

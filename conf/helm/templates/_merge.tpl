@@ -44,7 +44,8 @@ name of the template.
 
 {{/*
 Merge the second mapping of a list into the first. Null removes a key. Lists whose items have names
-are merged by name, and other lists are replaced.
+are merged by name, and other lists are replaced. A volume can be mounted twice, so a mount is
+identified by its `mountPath` if it has one, as in Kubernetes.
 */}}
 {{- define "raftd.merge" -}}
 {{- $target := first . -}}
@@ -58,7 +59,8 @@ are merged by name, and other lists are replaced.
 {{- else if and (include "raftd.hasNames" (list $old)) (include "raftd.hasNames" (list $new)) -}}
   {{- range $item := $new -}}
     {{- $match := dict -}}
-    {{- range $old }}{{ if eq .name $item.name }}{{ $match = . }}{{ end }}{{ end -}}
+    {{- $id := ternary "mountPath" "name" (hasKey $item "mountPath") -}}
+    {{- range reverse $old }}{{ if eq (get . $id) (get $item $id) }}{{ $match = . }}{{ end }}{{ end -}}
     {{- if not $match }}{{ $old = append $old $match }}{{ end -}}
     {{- include "raftd.merge" (list $match $item) -}}
   {{- end -}}
@@ -69,12 +71,14 @@ are merged by name, and other lists are replaced.
 {{- end -}}
 {{- end }}
 
-{{/* "true" if the only item of the argument is a list of mappings with names, otherwise empty. */}}
+{{/* "true" if the only item of the argument is a list of mappings with names or mount paths. */}}
 {{- define "raftd.hasNames" -}}
 {{- $result := "" -}}
 {{- if and (kindIs "slice" (first .)) (first .) -}}
 {{- $result = "true" -}}
-{{- range first . }}{{ if not (and (kindIs "map" .) (hasKey . "name")) }}{{ $result = "" }}{{ end }}{{ end -}}
+{{- range first . -}}
+{{- if not (and (kindIs "map" .) (pick . "name" "mountPath")) }}{{ $result = "" }}{{ end -}}
+{{- end -}}
 {{- end -}}
 {{- $result -}}
 {{- end }}
