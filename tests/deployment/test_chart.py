@@ -206,6 +206,20 @@ def test_merge_identifies_a_mount_by_its_path(everything):
     assert find_mounts(merged) == expected
 
 
+def test_notes_warn_of_each_key_of_merge_that_matches_nothing(everything):
+    names = [key for key in everything if key[0] not in ("Job", "Pod")]
+    valid = {kind for kind, _ in everything} | set(map("/".join, names))
+    valid |= {"all", "Pod/test", "Container/renew", "Secret/jobs-raftd-user-shop"}
+    mistyped = ["Secret/jobs-raftd-user-shp", "Service/raftd-client"]
+    merge = {key: {"metadata": {"labels": {"a": "b"}}} for key in (*valid, *mistyped)}
+    result = helm(
+        "install", "jobs", CHART, "--dry-run=client", values=EVERYTHING | {"merge": merge}
+    )
+    assert result.returncode == 0, result.stderr
+    assert re.findall(r"WARNING: the key (\S+)", result.stdout) == mistyped
+    assert "This release has Service/jobs-raftd-client." in result.stdout
+
+
 def test_merge_reaches_all_resources_pods_containers_jobs_and_secrets():
     merge = {
         "all": {"metadata": {"labels": {"cost": "7"}}},

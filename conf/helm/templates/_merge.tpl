@@ -38,7 +38,25 @@ name of the template.
 {{- define "raftd.mergeValues" -}}
 {{- $ := first . }}{{ $object := index . 1 }}{{ $kind := index . 2 -}}
 {{- range list (ternary "" "all" (eq $kind "Container")) $kind (print $kind "/" (last .)) -}}
+{{- if hasKey $ "mergeTargets" }}{{ $_ := set $.mergeTargets . true }}{{ end -}}
 {{- with get ($.Values.merge | default dict) . }}{{ include "raftd.merge" (list $object (deepCopy .)) }}{{ end -}}
+{{- end -}}
+{{- end }}
+
+{{/* A warning for each key of `merge` that matches nothing. It renders all resources again. */}}
+{{- define "raftd.mergeWarnings" -}}
+{{- $context := set (omit . "mergeTargets") "mergeTargets" dict -}}
+{{- range list "backup" "certManager" "disruptionBudget" "monitoring" "networkPolicy" "services" "setup" "statefulSet" "test" -}}
+{{- $_ := include "raftd.render" (list $context (print "raftd." .)) -}}
+{{- end -}}
+{{- range $key, $_ := .Values.merge -}}
+{{- if not (hasKey $context.mergeTargets $key) }}
+WARNING: the key {{ $key }} of `merge` matches nothing in this release, and has no effect.
+{{- $prefix := print (splitList "/" $key | first) "/" -}}
+{{- range keys $context.mergeTargets | sortAlpha }}{{ if hasPrefix $prefix . }}
+    This release has {{ . }}.
+{{- end }}{{ end }}
+{{ end -}}
 {{- end -}}
 {{- end }}
 
