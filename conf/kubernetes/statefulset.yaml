@@ -94,7 +94,10 @@ spec:
         - name: tls
           secret: {secretName: raftd-tls, defaultMode: 0440}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    # The API server adds apiVersion and kind, so Argo CD would report a difference without them.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         resources:

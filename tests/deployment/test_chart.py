@@ -170,6 +170,11 @@ def test_no_secret_has_the_label_by_which_argo_cd_prunes(everything):
         assert metadata["labels"].keys() == {"app.kubernetes.io/name", "raftd/cluster"}
 
 
+def test_claim_template_has_the_fields_that_argo_cd_compares(everything):
+    (claim,) = everything["StatefulSet", "jobs-raftd"]["spec"]["volumeClaimTemplates"]
+    assert (claim.get("apiVersion"), claim.get("kind")) == ("v1", "PersistentVolumeClaim")
+
+
 def test_merge_changes_only_what_it_names(everything):
     sidecar = {"name": "proxy", "image": "proxy"}
     affinity = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": []}}

@@ -119,7 +119,10 @@ spec:
                   items: [{key: tls.crt, path: {{ $node }}.pem}, {key: tls.key, path: {{ $node }}.key}]
               {{- end }}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    # The API server adds apiVersion and kind, so Argo CD would report a difference without them.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}
