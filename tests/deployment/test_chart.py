@@ -170,6 +170,25 @@ def test_no_secret_has_the_label_by_which_argo_cd_prunes(everything):
         assert metadata["labels"].keys() == {"app.kubernetes.io/name", "raftd/cluster"}
 
 
+def test_manual_selects_the_volumes_and_secrets_of_a_release(everything):
+    page = (ROOT / "docs/reference/helm-chart.md").read_text()
+    commands = re.findall(r"kubectl delete (\S+) --selector (\S+)", page)
+
+    def is_deleted(kind, labels):
+        text = ",".join(f"{key}={value}" for key, value in labels.items())
+        own = text.replace("jobs-raftd", "raftd").replace("jobs", "raftd").split(",")
+        return any(kind in kinds and {*terms.split(",")} <= {*own} for kinds, terms in commands)
+
+    # Kubernetes gives each claim the labels of the StatefulSet's selector.
+    selector = everything["StatefulSet", "jobs-raftd"]["spec"]["selector"]["matchLabels"]
+    assert is_deleted("pvc", selector)
+    assert not is_deleted("pvc", selector | {"app.kubernetes.io/name": "postgresql"})
+    for metadata in read_release(everything)["secrets"].values():
+        assert is_deleted("secret", metadata["labels"])
+    old_labels = {"app.kubernetes.io/name": "raftd", "app.kubernetes.io/instance": "jobs"}
+    assert is_deleted("secret", old_labels)
+
+
 def test_claim_template_has_the_fields_that_argo_cd_compares(everything):
     (claim,) = everything["StatefulSet", "jobs-raftd"]["spec"]["volumeClaimTemplates"]
     assert (claim.get("apiVersion"), claim.get("kind")) == ("v1", "PersistentVolumeClaim")
