@@ -7,8 +7,8 @@ import secrets
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import NamedTuple
 
+import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
@@ -37,7 +37,7 @@ _NO_SALT = bytes(SALT_BYTES)  # for users without a password, and for unknown us
 LoginCallback = Callable[[Login | None], None]
 
 
-class _Attempt(NamedTuple):
+class _Attempt(msgspec.Struct, eq=False):
     """A password to be checked. `is_connected` returns whether the client is still connected."""
 
     user: str
@@ -47,6 +47,8 @@ class _Attempt(NamedTuple):
     is_connected: Callable[[], bool]
     done: LoginCallback
     since_s: float
+    #: Whether the password has differed from the one that all addresses share.
+    has_missed: bool = False
 
     @property
     def keys(self) -> tuple[str, str]:
@@ -121,16 +123,19 @@ class PasswordQueue:
         """Return the cached digest if the user last sent the same password.
 
         A different password removes the stored digest. Otherwise an attacker could guess many
-        passwords without the slow hash.
+        passwords without the slow hash. An attempt can do that to the shared digest only once, or
+        it would remove each new digest while it waits, before the attempts behind it see it.
         """
-        at_address, _ = keys = attempt.digest_keys
+        at_address, shared = keys = attempt.digest_keys
         if self._failures.count(at_address):
             return None
-        for key in (at_address,) if self._failures.count(attempt.source) else keys:
+        may_share = not (attempt.has_missed or self._failures.count(attempt.source))
+        for key in keys if may_share else (at_address,):
             fast_hash, digest = self._digests.pop(key, (b"", b""))
             if fast_hash == self._fast_hash(attempt):
                 self._store_digest(attempt, digest, at_address, key)
                 return digest
+            attempt.has_missed |= bool(digest) and key == shared
         return None
 
     def _store_digest(self, attempt: _Attempt, digest: bytes, *keys: str) -> None:
@@ -244,7 +249,10 @@ class PasswordQueue:
         if digest is None:
             self._report_login(attempt.done, None)
         else:
-            self._store_digest(attempt, digest, *attempt.digest_keys)
+            at_address, shared = attempt.digest_keys
+            self._store_digest(attempt, digest, at_address)
+            if shared not in self._digests:  # a wrong password must not displace that of a fleet
+                self._store_digest(attempt, digest, shared)
             self._report_login(attempt.done, Login("password", attempt.user, digest))
         self._hash_next()
 

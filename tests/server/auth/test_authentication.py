@@ -239,6 +239,40 @@ def test_fleet_on_many_machines_logs_in_with_one_hash():
     assert not passwords.hashing
 
 
+@pytest.mark.parametrize("position", [0, 1, 20, 40])
+def test_one_old_password_does_not_deny_a_fleet_its_shared_hash(position):
+    passwords, hashes = Passwords(), 0
+    for number in range(41):
+        passwords.submit("app", f"10.0.1.{number}", password="old" if number == position else "new")
+    while passwords.hashing:
+        (attempt,) = passwords.hashing
+        passwords.finish(attempt.source if attempt.password == "old" else None)
+        passwords.clock.advance(0)
+        hashes += 1
+    assert [login is not None for _, login in passwords.results] == [True] * 41
+    assert hashes <= 3
+
+
+def test_retries_with_an_old_password_do_not_displace_the_shared_hash():
+    passwords = Passwords()
+    passwords.record_result(False, "10.0.2.1", Login("password", "app"))
+    passwords.submit("app", "10.0.1.1")
+    passwords.finish()
+    passwords.submit("app", "10.0.2.1", password="old")
+    passwords.finish("10.0.2.1")
+    passwords.submit("app", "10.0.1.2")
+    assert (len(passwords.results), passwords.hashing) == (3, [])
+
+
+def test_waiting_guesses_are_not_all_compared_with_one_hash():
+    passwords = Passwords()
+    passwords.submit("ann", "10.0.0.2")
+    passwords.submit("ann", "10.6.6.1", password="guess")
+    passwords.submit("ann", "10.6.6.2")  # the right guess
+    passwords.finish()
+    assert len(passwords.results) == 1
+
+
 def test_many_connections_of_one_machine_wait_for_the_first_hash():
     passwords = Passwords()
     for _ in range(1 + MAX_QUEUED_PASSWORDS + 1):
