@@ -73,6 +73,10 @@ class Options(usage.Options):
         if sys.platform == "win32" and not self["check"]:
             _fail(describe_linux_requirement("a node"))
         try:
+            if sys.platform != "win32":  # before --join adds a node that cannot run
+                from raftd.daemon.private_names import check_twisted
+
+                check_twisted()
             self._configure_log()
             self._load_configuration()
         except ConfigError as error:

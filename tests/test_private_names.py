@@ -2,15 +2,13 @@
 
 A release of a dependency can remove or rename them without notice. `USED` lists them all, so that
 the failing test names the incompatible change. Undocumented names without an underscore can be
-listed, too.
+listed, too. Those of Twisted are in `raftd/daemon/private_names.py`, because a node checks them.
 """
 
 from __future__ import annotations
 
 import ast
-import dis
 import importlib
-import inspect
 import re
 import sys
 from collections import defaultdict
@@ -19,24 +17,18 @@ from importlib.metadata import version
 
 import pytest
 
+from raftd.daemon.private_names import (
+    TESTED_VERSION,
+    TWISTED_NAMES,
+    find_class_names,
+    find_missing_names,
+)
 from tests.modules import MODULES, parse
+from tests.paths import ROOT
 
 #: The module of raftd, the class or module of the dependency, and the attributes or keys.
 USED = [
-    *(
-        (module, f"twisted.internet.{reactor}", names)
-        for reactor in ("epollreactor:EPollReactor", "pollreactor:PollReactor")
-        for module, names in (
-            ("raftd.server.runtime.reactor", ("_doReadOrWrite", "_selectables", "timeout")),
-            ("raftd.system.reactor", ("_poller",)),
-        )
-    ),
-    (
-        "raftd.server.runtime.sockets",
-        "twisted.internet.tcp:Connection",
-        ("_tempDataBuffer", "_tempDataLen", "dataBuffer", "offset", "writeSomeData"),
-    ),
-    ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
+    *TWISTED_NAMES,
     ("raftd.pki.handshake", "ssl:SSLObject", ("_sslobj",)),
     ("raftd.server.tls.transport", "ssl:SSLObject", ("_sslobj",)),
     ("raftd.work.runners.executor", "asyncio:BaseEventLoop", ("_default_executor",)),
@@ -47,18 +39,6 @@ USED = [
     ),
     ("raftd.work.startup.launch", "queue", ("_PySimpleQueue",)),
     ("raftd.client.drivers.mailbox", "_thread:RLock", ("_is_owned",)),
-    (
-        "raftd.web.http.site",
-        "twisted.web.http:HTTPChannel",
-        (
-            "_handlingRequest",
-            "_networkProducer",
-            "_path",
-            "_respondToBadRequestAndDisconnect",
-            "_send100Continue",
-            "_waitingForTransport",
-        ),
-    ),
     (
         "raftd.kombu.channel",
         "kombu.transport.virtual:Channel",
@@ -134,17 +114,6 @@ def find_own_names(tree):
     return found
 
 
-def find_class_names(class_):
-    """Return the attributes of a class or module, and the names and keys that its methods use."""
-    found = set(dir(class_))
-    for base in getattr(class_, "__mro__", ()):
-        for method in filter(inspect.isfunction, vars(base).values()):
-            steps = dis.get_instructions(method)
-            found |= {step.argval for step in steps if step.opname.endswith(("_ATTR", "_METHOD"))}
-            found |= set(method.__code__.co_consts)
-    return found
-
-
 def find_package(module):
     return "".join(module.split(".")[1:2])
 
@@ -178,12 +147,16 @@ def find_private_names(module, own):
 def test_dependencies_have_the_private_names_that_raftd_uses(module, class_, names):
     if module in MISSING:
         pytest.skip(f"{module} requires a framework that is not installed")
-    module_name, _, name = class_.partition(":")
-    found = importlib.import_module(module_name)
-    found = getattr(found, name, None) if name else found
-    assert found is not None, f"{module_name} has no {name}, which {module} uses"
-    missing = sorted(set(names) - find_class_names(found))
-    assert not missing, f"{module_name}.{name} has no {', '.join(missing)}, which {module} uses"
+    missing = find_missing_names(class_, names)
+    assert not missing, f"{module} uses {', '.join(missing)}, which no longer exists"
+
+
+def test_all_names_of_twisted_are_checked_at_startup():
+    assert [entry for entry in USED if entry[1].startswith("twisted")] == TWISTED_NAMES
+
+
+def test_recommended_version_of_twisted_is_the_tested_version():
+    assert f"twisted=={TESTED_VERSION}" in (ROOT / "constraints.txt").read_text().split()
 
 
 def test_all_used_private_names_of_dependencies_are_listed():

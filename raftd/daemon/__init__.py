@@ -15,4 +15,5 @@ Invariants:
 - After a fatal error, the process exits immediately, without a graceful shutdown (R17, R35).
 
 Read `options.py`, then `process.py` for the root service, and `service.py` for the node's service.
+`private_names.py` checks before all of this that the installed Twisted is compatible.
 """
