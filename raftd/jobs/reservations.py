@@ -11,8 +11,8 @@ from raftd.jobs.auth import permissions
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model.job import URGENT_PRI, WAITING_MS, Job, JobState
 from raftd.jobs.model.job_events import JobEventKind
-from raftd.jobs.model.session import AnySession, ConnectionSession, Wait
-from raftd.jobs.model.tube import Tube
+from raftd.jobs.model.session import NO_NODE, AnySession, ConnectionSession, Wait
+from raftd.jobs.model.tube import Tube, Waiter
 from raftd.jobs.policies import records, tube_expiry
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
@@ -40,6 +40,8 @@ def dispatch(queue: Queue, tube: Tube) -> None:
             queue.undispatched[tube.name] = tube
             return
         waiter = next(iter(tube.waiters))
+        if queue.unreachable and _skip_if_unreachable(queue, tube, waiter):
+            continue
         if isinstance(waiter, Wait):
             deliver_job(queue, tube, waiter, job)
             continue
@@ -56,6 +58,22 @@ def dispatch(queue: Queue, tube: Tube) -> None:
         else:
             reply = reserve_and_reply(queue, waiter, job)
         queue.replies.append((*waiter.key, reply))
+
+
+def _skip_if_unreachable(queue: Queue, tube: Tube, waiter: Waiter) -> bool:
+    """Remove a waiter from the tube if its node is unreachable. Return whether it is."""
+    if isinstance(waiter, Wait):
+        node, _ = waiter.session.attached_to or (NO_NODE, 0)
+    else:
+        assert isinstance(waiter, ConnectionSession)
+        node = NO_NODE if waiter.is_closed else waiter.key[0]
+    gateway = queue.unreachable.get(node)
+    if gateway is None or not gateway.since_ms:
+        return False
+    queue.work_units += queue.costs.command
+    del tube.waiters[waiter]
+    gateway.skipped[tube.name, waiter.id] = None
+    return True
 
 
 def dispatch_to(queue: Queue, wait: Wait) -> None:

@@ -34,6 +34,7 @@ from raftd.jobs.model.session import (
     ClientSession,
     ConnectionSession,
     GatewayState,
+    UnreachableGateway,
 )
 from raftd.jobs.model.tube import Counts, Tube
 from raftd.jobs.policies.retained_results import FinishedJobs
@@ -194,6 +195,7 @@ class Queue:
 
         # Sessions.
         self.gateways: dict[int, GatewayState] = {}
+        self.unreachable: dict[int, UnreachableGateway] = {}  # by node
         self.clients = Clients(tables)
         #: Number of watched tubes, summed over all watch lists.
         self.watches = 0

@@ -489,6 +489,11 @@ class QueueLife(Life):
         self.entry(c.Batch(node, other, 1, batch))
         assert seqs == {node: row.seq for node, row in self.machine.gateways.items()}
 
+    @rule(node=st.sampled_from(NODES), step=steps, is_reachable=st.booleans())
+    def the_reachability_of_a_node_changes(self, node, step, is_reachable):
+        if self.machine.rules.skips_unreachable_waiters:
+            self.entry(c.Reachability(node, self.incarnations[node], is_reachable), step)
+
     @rule(node=st.sampled_from(NODES), step=steps, closed_first=st.booleans())
     def a_gateway_is_replaced(self, node, step, closed_first):
         if closed_first:

@@ -55,7 +55,7 @@ def log_verify(directory: str) -> None:
 @click.option(
     "--kind",
     help="Kind of entry to print: batch, config, noop, time, settings, features, disk-space, "
-    "directory, open-gateway, close-gateway, tick or unreadable.",
+    "directory, open-gateway, close-gateway, reachability, tick or unreadable.",
 )
 @click.option(
     "--job", type=click.IntRange(1), help="Print only commands that refer to this job id."

@@ -136,6 +136,10 @@ class Rules(Struct, frozen=True):
 
     #: The audit log records each removal of jobs in bulk, with the number of jobs.
     audits_removals: Annotated[bool, Since(12)]
+    #: The waiters of a node that the leader cannot reach receive no jobs.
+    skips_unreachable_waiters: Annotated[bool, Since(12)]
+    #: The time in which a worker was absent does not count for the backoff of its jobs.
+    records_absences: Annotated[bool, Since(12)]
 
 
 @cache

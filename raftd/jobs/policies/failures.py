@@ -92,6 +92,7 @@ def end_attempt(
         and holder.is_connection
     )
     run_ms = attempts.find_run_ms(queue, job)
+    present_ms = run_ms if cause is Cause.FAILED else _exclude_absence(queue, job, holder, run_ms)
     worker = holder.name if holder is not None else attempts.find_worker(queue, job)
     if cause is Cause.TIME_TO_RUN or cause is Cause.TIME_LIMIT:
         waits.job_timed_out(queue, job)
@@ -124,7 +125,7 @@ def end_attempt(
     if cause is Cause.REJECTED:
         retries.last_attempt_failed(queue, job, "rejected", failure_event, report.sender)
         return
-    delay_ms = 0 if is_as_in_beanstalkd else _choose_delay_ms(queue, job, report, run_ms)
+    delay_ms = 0 if is_as_in_beanstalkd else _choose_delay_ms(queue, job, report, present_ms)
     if delay_ms or cause is Cause.FAILED:
         queue.edit_activity(job).delay_ms = delay_ms
     retries.job_failed(queue, job, delay_ms, failure_event, report.sender)
@@ -159,6 +160,13 @@ def _is_failure(queue: Queue, job: Job, holder: AnySession | None, cause: Cause)
     if holder is not None and holder.is_undelivered(job):
         return False
     return waits.find_running_since_ms(queue, job) is not None
+
+
+def _exclude_absence(queue: Queue, job: Job, holder: AnySession | None, run_ms: int) -> int:
+    """Return the duration of an attempt without the time spent waiting for its lost worker."""
+    if holder is None or not holder.absent_since_ms:
+        return run_ms
+    return max(0, min(run_ms, holder.absent_since_ms - attempts.find_started_ms(queue, job)))
 
 
 def _choose_delay_ms(queue: Queue, job: Job, report: Report, run_ms: int) -> int:

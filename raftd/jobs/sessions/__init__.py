@@ -6,5 +6,6 @@ session belongs to the cluster, and a client can resume it on any node. Both kin
 first-in, first-out queue of a tube.
 
 Read `connections.py` for the first kind, and `clients.py`, `waits.py` and `subscriptions.py` for
-the second. In `workers.py`, an operator ends a session of either kind.
+the second. Two files apply to both kinds: in `reachability.py`, the leader cannot reach a session's
+node, and in `workers.py`, an operator ends a session.
 """

@@ -185,6 +185,9 @@ def close_gateway(queue: Queue, node: int, incarnation: int) -> None:
     if gateway is None or gateway.incarnation != incarnation or not gateway.is_open:
         return
     gateway.is_open = False
+    if (unreachable := queue.unreachable.pop(node, None)) is not None:
+        for session in (*gateway.sessions.values(), *gateway.attached.values()):
+            session.absent_since_ms = session.absent_since_ms or unreachable.since_ms
     close_connections(queue, gateway)
     # Sort the keys, because the dict's order differs on nodes that have loaded a snapshot.
     for number in sorted(gateway.attached):

@@ -5,5 +5,6 @@ its conclusions as entries, which all nodes then apply identically. This package
 state: a new leader continues from the replicated state.
 
 Read `forwards.py` for clients' batches, then `timers.py` and `proposals.py` for the leader's own
-entries. `schedules.py` proposes scheduled jobs at the times that `cron.py` computes.
+entries. `reachability.py` reports the nodes that do not respond, and `schedules.py` proposes
+scheduled jobs at the times that `cron.py` computes.
 """

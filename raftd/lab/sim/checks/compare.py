@@ -136,6 +136,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "owner": session.owner,
             "silent, patience": [session.is_silent, session.patience_ms],
             "delivered": session.delivered_token,
+            "absent": session.absent_since_ms,
             "declared": set(session.declared),
             "answers": sorted(session.replies),
             "unconfirmed_reserves": {id: list(jobs) for id, jobs in session.late_replies.items()},
@@ -211,6 +212,9 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         ],
         "watches": machine.watches,
         "undispatched": list(machine.undispatched),
+        "unreachable": {
+            node: [row.since_ms, list(row.skipped)] for node, row in machine.unreachable.items()
+        },
         "closing": [
             [session.id, session.used.name, list(session.watched), list(session.reserved)]
             if isinstance(session, ConnectionSession) and session.watched
@@ -390,6 +394,7 @@ def describe_model(model: Model) -> list[Description]:
         )
         + sum(len(wait["tubes"]) for wait in model.client_waits()),
         "undispatched": model.undispatched,
+        "unreachable": model.unreachable,
         "closing": [
             [
                 (*session["key"], session["incarnation"]) if session["watched"] else session["key"],
@@ -443,6 +448,7 @@ def describe_model(model: Model) -> list[Description]:
                 client["last"],
             ],
             **{field: client[field] for field in ("login", "owner", "delivered", "declared")},
+            "absent": client["absent"],
             "silent, patience": [client["silent"], client["patience"]],
             "answers": sorted(client["answers"]),
             "unconfirmed_reserves": client["unconfirmed_reserves"],

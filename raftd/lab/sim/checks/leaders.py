@@ -77,6 +77,27 @@ def check_leader(run: RunRecord, process: Process, record: ProcessRecord) -> Non
     if record.last_majority_check != now:
         record.last_majority_check = now
         _check_majority(run, process, record, record.leader_since[1])
+        _check_reports(process, record, record.leader_since[1])
+
+
+def _check_reports(process: Process, record: ProcessRecord, leader_since_tick: int) -> None:
+    """Check that a leader that can append entries reports the nodes that do not reply (I62)."""
+    raft, machine = process.node.raft, process.node.machine
+    is_able = (
+        machine.rules.skips_unreachable_waiters
+        and machine.applied_index == raft.log.last_index
+        and not (raft.room.is_limited or raft.diverged_index or raft.leadership.transfer_target)
+    )
+    for peer, progress in raft.progress.items():
+        gateway, report = machine.gateways.get(peer), machine.unreachable.get(peer)
+        silent_ticks = raft.tick_count - (progress.last_active_tick or leader_since_tick)
+        is_due = gateway is not None and gateway.clients and silent_ticks > raft.election_ticks
+        if is_able and is_due and not (report and report.since_ms):
+            late_ticks = raft.tick_count - record.unreported.setdefault(peer, raft.tick_count)
+            text = f"leader {process.node_id} has not reported that node {peer} is unreachable"
+            require(late_ticks <= raft.election_ticks, "I62", text)
+        else:
+            record.unreported.pop(peer, None)
 
 
 def _check_majority(

@@ -106,6 +106,8 @@ class ProcessRecord:
         self.configured_at = (-1, 0)
         #: The term, index and tick of the last entry that a voter stored promptly and first.
         self.outpaced: tuple[int, int, int] = (0, 0, 0)
+        #: The tick since which this leader should have reported each unreachable node.
+        self.unreported: dict[int, int] = {}
         #: Term, tick and latest configuration index at the last quorum check.
         self.last_majority_check = (0, 0, 0)
 

@@ -57,6 +57,7 @@ def check_step(run: RunRecord, process: Process) -> None:
     elif record.leader_since is not None:
         record.leader_since = None
         record.matches.clear()
+        record.unreported.clear()
 
 
 def _check_cause_of_low_disk(run: RunRecord, process: Process) -> None:

@@ -1,7 +1,7 @@
 """Reference model of the rule for failed attempts (I62).
 
 A session's `delivered` is the highest token that its closed connections can have delivered, or None
-if that is unknown.
+if that is unknown. Its `absent` is the time since which its worker may be lost, or 0.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import Any
 from raftd.lab.sim.model import budgets, groups, policies, sizes, tracking, users
 
 LEVEL = 10
+_ABSENCES_LEVEL = 12
 _MAX_ERROR = 1_024
 _FIRST_DELAY_MS = 100
 _LONGEST_DELAY_MS = 3_600_000
@@ -29,12 +30,19 @@ def keep_error(model: Model, job: Job, error: str) -> None:
             del model.errors[job["id"]]
 
 
-def find_default_delay(model: Model, job: Job) -> int:
+def find_absence(model: Model, session: Session) -> int:
+    """Return the `absent` of a session whose client is silent or disconnected."""
+    return int(session["absent"] or model.now_ms) if model.level >= _ABSENCES_LEVEL else 0
+
+
+def find_default_delay(model: Model, job: Job, absent_ms: int = 0) -> int:
     """Return the default backoff of a reserved job that fails again, or else 0."""
     count = policies.attempts(job) + 1
     if model.level < LEVEL or count == 1 or policies.policy_field(model, job, "backoff"):
         return 0
     run_ms = tracking.find_run_ms(model, job)
+    if absent_ms:
+        run_ms = min(run_ms, max(absent_ms - job["started"], 0))
     backoff = {
         "backoff": [max(run_ms, _FIRST_DELAY_MS)],
         "factor": 2_000,
@@ -82,7 +90,7 @@ def interrupt(
     tracking.record_failure(model, job, error, "", holder.get("name", job["worker"]))
     if is_time_limit or model.level >= LEVEL:
         keep_error(model, job, error)
-    delay_ms = 0 if is_beanstalkd else find_default_delay(model, job)
+    delay_ms = 0 if is_beanstalkd else find_default_delay(model, job, holder.get("absent", 0))
     job["delay"] = delay_ms or job["delay"]
     if not is_beanstalkd:
         groups.make_retry(model, job)

@@ -22,6 +22,7 @@ from raftd.lab.sim.model import (
     groups,
     policies,
     puts,
+    reachability,
     schedules,
     tracking,
 )
@@ -33,7 +34,7 @@ from raftd.lab.sim.model.puts import PutFields
 
 # Tags of payloads, commands and replies (`raftd/schema/commands.py` and `replies.py`).
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)
-LOW_MEMORY, EVICT, MEMORY_LIMIT, DISK_LIMIT = 9, 10, 11, 12
+LOW_MEMORY, EVICT, MEMORY_LIMIT, DISK_LIMIT, REACHABILITY = range(9, 14)
 PUT, USE, WATCH, IGNORE, RESERVE, RESERVE_JOB, DELETE, RELEASE, BURY, TOUCH = range(1, 11)
 KICK, KICK_JOB, PAUSE_TUBE, CLOSE_SESSION, DECLARE, RESTORED, PUT_MANY, LEAVE = range(11, 19)
 UNDECLARE, ATTACH, DETACH, SESSION_REQUEST, SET_POLICIES, PUT_UNIQUE, REPLAY, SCHEDULE_OPERATION = (
@@ -122,6 +123,8 @@ class Model:
         self.sessions: dict[Key, dict[str, Any]] = {}
         #: [incarnation, is open, last sequence number] for each node's gateway.
         self.gateways: dict[int, list[Any]] = {}
+        #: By node: the time since which it is unreachable, and its skipped (tube, waiter's id).
+        self.unreachable: dict[int, list[Any]] = {}
         self.pauses: dict[str, int] = {}
         self.pause_lengths: dict[str, int] = {}
         self.kept_by_pause: set[str] = set()
@@ -246,12 +249,16 @@ class Model:
             if waiter["wait"] and tube in waiter["permitted"]
         ]
         waiting += [wait for wait in self.client_waits() if tube in wait["orders"]]
-        return sorted(
-            waiting,
-            key=lambda waiter: int(
-                waiter["orders"][tube] if "orders" in waiter else waiter["wait"][0]
-            ),
-        )
+        return sorted(waiting, key=lambda waiter: int(reachability.find_orders(waiter)[tube]))
+
+    def find_idle_workers(self, tube: str) -> list[dict[str, Any]]:
+        """Return the open sessions and client requests that would accept a job of a tube."""
+        sessions = [one for one in self.sessions.values() if one["wait"] and tube in one["watched"]]
+        return sessions + [
+            wait
+            for wait in self.client_waits()
+            if clients.can_receive_jobs(wait) and not self.clients[wait["client"]]["silent"]
+        ]
 
     @staticmethod
     def waiter_id(waiter: dict[str, Any]) -> tuple[int, int, int]:
@@ -416,6 +423,9 @@ class Model:
                 if row is not None and row[0] == incarnation and row[1]:
                     row[1] = False
                     self._close_gateway(node)
+            case [tag, node, incarnation, is_reachable] if tag == REACHABILITY:
+                if self.gateways.get(node, [])[:2] == [incarnation, True]:
+                    reachability.change(self, node, is_reachable)
             case [tag, node, incarnation, seq, commands] if tag == BATCH:
                 row = self.gateways.get(node)
                 if row is not None and row[1] and row[0] == incarnation and seq == row[2] + 1:
@@ -592,6 +602,8 @@ class Model:
             if self.remaining_units <= 0 and self.cost["reservation"]:
                 self.undispatched.append(tube)
                 return
+            if reachability.skip(self, tube, waiters[0]):
+                continue
             if "orders" in waiters[0]:
                 clients.serve(self, tube, waiters[0], job)
                 continue
@@ -649,6 +661,7 @@ class Model:
         return [RESERVED, job["id"], job["body"], self.last_token]
 
     def _close_gateway(self, node: int) -> None:
+        reachability.gateway_closed(self, node)
         self._close_connections(node, releases=False)
         for client in sorted(
             self.clients.values(), key=lambda client: client["connection"] or (0, 0)
@@ -1033,7 +1046,7 @@ class Model:
             None if timeout_ms is None else self.now_ms + timeout_ms,
             [RESERVE, timeout_ms],
         )
-        session |= {"warn": warn_ms, "permitted": permitted}
+        session |= {"warn": warn_ms, "permitted": dict.fromkeys(permitted, self._order)}
         return None
 
     def wait_for_job(self, session: dict[str, Any], operation: list[Any]) -> list[Any] | None:

@@ -10,7 +10,7 @@ A session is a dict:
 | `connection` | node and session number of the attached connection, or None |
 | `until` | expiry time while disconnected |
 | `silent`, `patience` | as last reported by the client's node |
-| `delivered` | see `failures.py` |
+| `delivered`, `absent` | see `failures.py` |
 | `last` | id of the last request |
 | `answers` | unconfirmed replies by request id |
 | `unconfirmed_reserves` | unconfirmed replies to reserves that had to wait |
@@ -106,7 +106,7 @@ def attach(
         _suspend(model, session)
     if session["delivered"] is None and model.level >= failures.LEVEL:
         session["delivered"] = model.last_token
-    session |= {"name": name, "login": login, "owner": owner, "silent": False}
+    session |= {"name": name, "login": login, "owner": owner, "silent": False, "absent": 0}
     session |= {"connection": (node, number), "until": None, "epoch": session["epoch"] + 1}
     _send(
         model, session, [ATTACHED, session["number"], session["epoch"], session["last"]], ["attach"]
@@ -123,6 +123,7 @@ def attached(model: Model, node: int, number: int) -> Session | None:
 def set_liveness(model: Model, session: Session, is_silent: bool, patience_ms: int) -> None:
     model.work_units += watching(session) * model.cost["tube"]
     session |= {"silent": is_silent, "patience": patience_ms}
+    session["absent"] = failures.find_absence(model, session) if is_silent else 0
     for wait in list(session["waits"]):
         if is_silent:
             wait["orders"] = {}
@@ -136,7 +137,7 @@ def detach(
     session |= {"silent": False, "patience": 0 if is_gone else session["patience"]}
     tokens: list[Any] = [session["delivered"], delivered]
     session["delivered"] = None if None in tokens else max(tokens)
-    session["connection"] = None
+    session |= {"connection": None, "absent": failures.find_absence(model, session)}
     model.detaching.append(session["number"])
 
 
@@ -207,6 +208,7 @@ def end(model: Model, session: Session, releases: bool = False) -> None:
         "warn": None,
         "held": [],
         "delivered": session["delivered"],
+        "absent": session["absent"],
         "name": session["name"] if model.level >= tracking.LEVEL else "",
         "login": session["login"],
     }

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftd.jobs import placement
+from raftd.jobs import placement, reservations
 from raftd.jobs.capacity import framework_results
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.handlers import operation_table
@@ -15,6 +15,7 @@ from raftd.jobs.model.job_events import JobEventKind
 from raftd.jobs.model.session import AnySession, Wait
 from raftd.jobs.policies import failures, records, retries
 from raftd.jobs.policies.failures import Cause
+from raftd.jobs.sessions import reachability
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts, search
 from raftd.jobs.tracking.departures import Departure, Endings
@@ -23,6 +24,7 @@ from raftd.lab.sim.mutants.focus import Focus
 from raftd.lab.sim.mutants.jobs import replace_transition
 from raftd.lab.sim.mutants.registry import disable_rule, mutant
 from raftd.node.gateway.job_waits import JobWaits
+from raftd.node.leader.reachability import ReachabilityProposals
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.schema import operations as o
 
@@ -155,6 +157,16 @@ def _search_is_case_sensitive(original: Any) -> Any:
 _REPEATED_FAILURES = Focus({"session put": 10, "session reserve": 250, "session finish": 250})
 #: Clients of the line protocol that reserve a few jobs and disconnect.
 _LOST_WORKERS = Focus({"client put": 10, "client reserve": 250, "client disconnect": 150})
+#: Workers that stall while they run jobs that have already failed.
+_ABSENCES = Focus(
+    {"session put": 10, "session reserve": 250, "session finish": 100, "session stall": 8},
+    {"has_stalls": True, "sessions": 4},
+)
+#: Workers that wait for jobs while their nodes are killed or suspended.
+_WAITERS = Focus(
+    {"client put": 40, "client reserve without timeout": 80, "kill": 5, "stop": 5},
+    {"clients": 6, "pipeline": 1, "max_fault_ms": 3_000},
+)
 
 
 @mutant("failing job retried at once", failures, "_choose_delay_ms")
@@ -184,6 +196,26 @@ def _lost_worker_not_counted_as_a_failure(original: Any) -> Any:
 @mutant("undelivered job counted as failed", AnySession, "is_undelivered", focus=_LOST_WORKERS)
 def _undelivered_job_counted_as_failed(original: Any) -> Any:
     return lambda session, job: False
+
+
+@mutant("absence of a worker lengthens the backoff", failures, "_exclude_absence", focus=_ABSENCES)
+def _absence_of_a_worker_lengthens_the_backoff(original: Any) -> Any:
+    return lambda queue, job, holder, run_ms: run_ms
+
+
+@mutant("job assigned to an unreachable node", reservations, "_skip_if_unreachable", focus=_WAITERS)
+def _job_assigned_to_an_unreachable_node(original: Any) -> Any:
+    return lambda queue, tube, waiter: False
+
+
+@mutant("skipped waiter does not wait again", reachability, "_find_waiter", focus=_WAITERS)
+def _skipped_waiter_does_not_wait_again(original: Any) -> Any:
+    return lambda queue, tube, *id: None
+
+
+@mutant("unreachable node not reported", ReachabilityProposals, "poll", focus=_WAITERS)
+def _unreachable_node_not_reported(original: Any) -> Any:
+    return lambda self, machine: None
 
 
 @mutant("error of a lost worker not stored", failures, "end_attempt")

@@ -465,6 +465,7 @@ class ConvergenceCheck:
                 for other, row in machine.gateways.items()
                 if row.is_open and other not in self._alive
             ]
+            unfinished["gateways that count as unreachable"] = list(machine.unreachable)
             unfinished["client sessions"] = machine.clients.detaching or machine.clients.sessions
             unfinished["closed sessions, or tubes with jobs for waiting sessions"] = (
                 machine.closing or machine.undispatched
