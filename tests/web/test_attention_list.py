@@ -133,6 +133,24 @@ def test_lost_jobs_outrank_failures_whose_retries_succeed():
     assert list_concerns(page) == ["tube codes lost", "tube partner failures"]
 
 
+def test_deaths_of_the_cluster_are_listed_only_if_no_tube_explains_them():
+    cluster, page = open_page(1)
+    run(cluster, c.SetPolicies(0, [PolicyChange("t", Policy(dead_letter="dead"))]))
+    page.attention.observe()
+    put(cluster, "t", 21)
+    ids = range(1, 22)
+    dead_letter = c.Perform(0, o.DeadLetter([(id, 0) for id in ids]))
+    run(cluster, *(c.ReserveJob(0, id) for id in ids), dead_letter)
+    page.sample()
+    page.attention.observe()
+    assert list_concerns(page) == ["tube t failures dead"]
+    run(cluster, *(c.Delete(0, id) for id in ids))
+    cluster_concern = f"cluster {page.node.config.cluster} deaths"
+    assert list_concerns(page) == ["tube t failures", cluster_concern]
+    add_users(cluster, "t")
+    assert list_concerns(page, ANN) == ["tube t failures"]
+
+
 def test_open_overview_follows_changes():
     cluster, page = open_page()
     stream = page.open(OVERVIEW)

@@ -40,7 +40,7 @@ from raftd.server.attention.rules import (
     check_totals,
 )
 from raftd.server.attention.silent_workers import SilentWorkers
-from raftd.server.attention.symptoms import Harm, Symptom
+from raftd.server.attention.symptoms import Harm, Kind, Symptom
 from raftd.server.auth.read_permissions import EVERY_TUBE, Permissions, PermissionsGetter
 from raftd.server.runtime.deferreds import run_in_slices
 from raftd.wire.client import AttentionFound, ConcernInfo
@@ -60,6 +60,8 @@ FIRST_REPLY_S = 1.0
 _POLL_S = 0.02
 #: Seconds for which a job must have been ready before its wait needs an explanation.
 _MIN_EXPLAINED_WAIT_S = 2
+#: For each symptom of the cluster, the symptom of a tube that explains it.
+_CAUSES: dict[Kind, Kind] = {"backlog": "growing", "deaths": "dead"}
 
 #: The harm and the negated number of jobs of the worst symptom, and the subject's name.
 _Rank = tuple[Harm, float, str]
@@ -337,17 +339,20 @@ class Attention:
         """
         concerns = [
             *(self._find_nodes(permissions, statuses) if permissions.can_read_all else ()),
-            *(self._find_cluster() if permissions.can_read_all else ()),
             *islice(self._find_schedules(permissions.readable), MAX_CONCERNS + 1),
         ]
         for name in filter(permissions.can_read, names[:MAX_CONCERNS]):
             if symptoms := self.find_symptoms(name, permissions):
                 concerns.append(Concern("tube", name, symptoms))
+        if permissions.can_read_all:
+            concerns += self._find_cluster({item.kind for one in concerns for item in one.symptoms})
         concerns.sort(key=_rank)
         return AttentionView(concerns[:MAX_CONCERNS], max(len(names), len(concerns)) > MAX_CONCERNS)
 
-    def _find_cluster(self) -> Iterator[Concern]:
-        if self._totals and (symptoms := list(check_totals(self._totals[0], self._totals[-1]))):
+    def _find_cluster(self, listed: Container[Kind] = ()) -> Iterator[Concern]:
+        """Examine the totals. Omit a symptom that one of the `listed` kinds explains."""
+        found = check_totals(self._totals[0], self._totals[-1]) if self._totals else ()
+        if symptoms := [symptom for symptom in found if _CAUSES[symptom.kind] not in listed]:
             yield Concern("cluster", self._node.config.cluster, symptoms)
 
     def _find_nodes(
