@@ -8,6 +8,7 @@ would stop each worker that receives it.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from functools import partial, wraps
 from operator import attrgetter
@@ -16,7 +17,7 @@ from weakref import ref
 
 from celery import signals
 from celery.app.task import Context
-from celery.concurrency import prefork
+from celery.concurrency import ALIASES, prefork
 from celery.exceptions import WorkerShutdown
 from celery.worker.request import Request
 from kombu import Message
@@ -37,10 +38,12 @@ from raftd.client.brokers.support import (
     celery_worker_created,
     celery_worker_started,
     event_exchanges,
+    supervising_pids,
 )
 from raftd.client.brokers.versions import describe_mismatch
 
 if TYPE_CHECKING:
+    from celery.worker import WorkController
     from celery.worker.consumer import Consumer
 
 log = logging.getLogger("raftd.celery")
@@ -72,13 +75,22 @@ def _stop_on_error(handler: Callable[..., None]) -> Callable[..., None]:
 
 
 @_stop_on_error
-def _worker_created(**_: object) -> None:
+def _worker_created(sender: WorkController, **_: object) -> None:
     from raftd.celery.remote_control import extend_remote_control  # only workers need its imports
 
     attrgetter(*_REQUEST_NAMES)(Request)
     extend_remote_control()
     early_jobs.open_sockets()
     celery_worker_created.set()
+    if _is_prefork(sender.pool_cls):
+        supervising_pids.add(os.getpid())
+
+
+def _is_prefork(pool: str | type) -> bool:
+    """Return whether a pool is `prefork`. Importing another pool now would precede its patches."""
+    if isinstance(pool, str):
+        return ALIASES.get(pool, pool) == ALIASES["prefork"]
+    return issubclass(pool, prefork.TaskPool)
 
 
 @_stop_on_error

@@ -62,7 +62,7 @@ KINDS = {
     "asyncio-limit120": Kind(_loop("asyncio 120"), SAME_LOOP, 120),
     "twisted": Kind(_loop("twisted"), SAME_LOOP, None),
     "twisted-limit120": Kind(_loop("twisted 120"), SAME_LOOP, 120),
-    "celery-prefork": Kind(_extend("celery-prefork", "--concurrency=2"), OTHER_PROCESS, _DAY_S),
+    "celery-prefork": Kind(_extend("celery-prefork", "--concurrency=2"), OTHER_PROCESS, 120),
     "celery-threads": Kind(_extend("celery-threads", "--concurrency=2"), OTHER_THREAD, _DAY_S),
     "celery-solo": Kind(_extend("celery-solo", "--prefetch-multiplier=2"), OTHER_THREAD, _DAY_S),
     "celery-gevent": Kind(_extend("celery-gevent", "--concurrency=2"), SAME_LOOP, _DAY_S),

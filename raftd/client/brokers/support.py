@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
 from threading import Event
 from weakref import WeakSet
@@ -19,6 +20,9 @@ TASK_TTR_S = 86_400
 #: Seconds for which a worker may be stalled, for example by a task that holds the GIL. Nodes detect
 #: a dead worker by its closed socket or with TCP keepalive.
 SILENCE_LIMIT_S = TASK_TTR_S
+#: The same for a process that runs no tasks itself. Behind a proxy, which answers the keepalive
+#: probes, only this limit shows that its machine has failed.
+_SHORT_SILENCE_LIMIT_S = 120
 #: Seconds after which a worker that may not reserve jobs subscribes again.
 REFUSED_RETRY_S = 3.0
 #: Amount subtracted from the job priority for each level of message priority.
@@ -33,6 +37,8 @@ event_exchanges = {"celeryev"}
 celery_worker_created = Event()
 #: Set in the main process of a Celery worker, which reports the start of each task.
 celery_worker_started = Event()
+#: The id of the main process of Celery's prefork pool. Tasks can stall only its child processes.
+supervising_pids: set[int] = set()
 #: The connections and consumers that share each client, by URL and client number.
 _users: defaultdict[tuple[str | None, int], WeakSet[object]] = defaultdict(WeakSet)
 
@@ -54,7 +60,8 @@ def count_allowed_copies(body: bytes) -> int:
 
 
 def shared_client(url: str | None, number: int = 0) -> Client:
-    return Client.shared(url, number, silence_limit=SILENCE_LIMIT_S)
+    limit_s = _SHORT_SILENCE_LIMIT_S if os.getpid() in supervising_pids else SILENCE_LIMIT_S
+    return Client.shared(url, number, silence_limit=limit_s)
 
 
 def acquire_client(url: str | None, user: object) -> Client:
