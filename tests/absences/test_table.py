@@ -56,12 +56,15 @@ def predict_loss(cell, seen):
         return inf, inf
     kind = KINDS[cell.kind]
     limit_s = kind.silence_limit_s or DEFAULT_SILENCE_LIMIT_S
-    seen_to_go_s = {"killed": 0, "lost": min(limit_s, HOST_TIMEOUT_S)}.get(cell.way, limit_s)
-    if cell.event in ("restart", "kill") and seen.event_s < seen_to_go_s:
+    is_given_up = cell.way == "lost" and limit_s > HOST_TIMEOUT_S + MAX_PATIENCE_S
+    closed_s = 0 if cell.way == "killed" else HOST_TIMEOUT_S if is_given_up else limit_s
+    if cell.event in ("restart", "kill") and seen.event_s < closed_s:
         earliest_s = seen.event_s + min(kind.silence_limit_s or SESSION_TIMEOUT_S, MAX_PATIENCE_S)
         latest_s = earliest_s + SESSION_TIMEOUT_S  # the leader must first miss the node
     else:
-        earliest_s = latest_s = find_end(seen_to_go_s + SESSION_TIMEOUT_S, SESSION_TIMEOUT_S)
+        period_s = MAX_PATIENCE_S if is_given_up else SESSION_TIMEOUT_S
+        # During an outage, the cluster learns of a closed connection only afterwards.
+        earliest_s = latest_s = find_end(find_end(closed_s, 0) + period_s, period_s)
     ttr_end_s = find_end(seen.ttr_end_s, kind.ttr_s)
     return min(earliest_s, ttr_end_s), min(latest_s, ttr_end_s)
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from raftd.client import Client
+from raftd.client.admin_connection import AdminConnection
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire import client as w
@@ -52,7 +53,7 @@ def test_invalid_limit_is_rejected(make, limit):
 @pytest.mark.load
 @pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces require root")
 @pytest.mark.skipif(not shutil.which("ip"), reason="iproute2 is not installed")
-def test_stalled_process_keeps_its_jobs_and_failed_clients_lose_them(tmp_path):
+def test_node_tells_a_stalled_process_from_a_killed_one_and_from_a_lost_host(tmp_path):
     if subprocess.run([*ISOLATED, "true"]).returncode:
         pytest.skip("this system does not permit new namespaces")
     command = [*ISOLATED, sys.executable, "-m", __name__, "main", tmp_path]
@@ -84,6 +85,13 @@ def hang(url, tube):
         subscription.stop()
 
 
+def list_disconnected(cluster):
+    """Return the tubes of each worker whose connection the node has closed."""
+    with AdminConnection(cluster.address(1, "client"), 10) as connection:
+        workers = connection.send_request(w.WorkersRequest(1)).reply.workers
+    return sorted(worker.tubes for worker in workers if worker.state == "disconnected")
+
+
 def main(directory):
     assert os.getpid() == 1, "not in separate namespaces"
     run("ip link set lo up")
@@ -113,8 +121,9 @@ def main(directory):
             for tube in ("idle", "busy"):
                 run(f"ip rule add priority 1 ipproto tcp sport {ports[tube]} blackhole")
             queue.put("busy", "never acknowledged", ttr=3_600)
-            wait_for(lambda: not queue.stats("idle").reserved, 22)
-            wait_for(lambda: not queue.stats("busy").reserved, 22)
+            wait_for(lambda: list_disconnected(cluster) == [["busy"], ["idle"]], 22)
+            time.sleep(2)  # the session timeout does not apply, because nothing was closed
+            assert [queue.stats(tube).reserved for tube in ("idle", "busy")] == [1, 2]
             assert stalled.wait(STALL_S + 10) == 0
 
 
