@@ -46,16 +46,21 @@ _CONCURRENT_STARTS = 4
 _PROGRAMS = "tests.endings.programs"
 
 
-def run_trial(directory, cells):
-    """Return the observation of each cell. All cells must have the same event."""
+def isolate(module, directory, *arguments):
+    """Run a module in new namespaces, and return the observations that it writes to `directory`."""
     require("ip")
     if os.geteuid() != 0:
         pytest.skip("network namespaces require root")
     if subprocess.run([*ISOLATED, "true"]).returncode:
         pytest.skip("this system does not permit new namespaces")
-    command = [*ISOLATED, sys.executable, "-m", __name__, directory, json.dumps(cells)]
+    command = [*ISOLATED, sys.executable, "-m", module, directory, *arguments]
     subprocess.run(command, cwd=ROOT, check=True, timeout=_TRIAL_TIMEOUT_S)
-    rows = json.loads((directory / "observations.json").read_text())
+    return json.loads((directory / "observations.json").read_text())
+
+
+def run_trial(directory, cells):
+    """Return the observation of each cell. All cells must have the same event."""
+    rows = isolate(__name__, directory, json.dumps(cells))
     return {cell: Observation(*row) for cell, row in zip(cells, rows, strict=True)}
 
 

@@ -33,7 +33,9 @@ HTTP_WORKER = (HERE / "worker.mjs").read_text()
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin"
 HOSTS = {1: "a", 2: "b", 3: "c"}
 #: The proxy has these servers for each node, and checks each of them at different times.
-_SERVERS = ("beanstalkd/node", "beanstalkd/fixed", "http/node", "http/fixed")
+_SERVERS = [
+    f"{name}/{kind}" for name in ("beanstalkd", "http", "client") for kind in ("node", "fixed")
+]
 _OWN_MOUNTS = ["unshare", "--map-root-user", "--mount"]
 
 
@@ -152,15 +154,17 @@ class Deployment:
     def find_address(self, node, listener):
         return "{}:{}".format(*self.cluster.address(node, listener))
 
-    def configure_proxy(self, line_port, http_port, domain="", dns_port=None):
+    def configure_proxy(self, line_port, http_port, domain="", dns_port=None, client=""):
         """Write the shipped configuration with other addresses and paths. Return its file.
 
-        With a `domain`, the proxy must resolve the nodes' names in it.
+        With a `domain`, the proxy must resolve the nodes' names in it. `client` is the address of
+        the proxy's listener for the client protocol.
         """
         text = (ROOT / "conf/haproxy.cfg").read_text()
         changes = {
             "/etc/haproxy": self.directory,
             "127.0.0.1:11300": f"127.0.0.1:{line_port}",
+            "127.0.0.1:11301": client or f"127.0.0.1:{free_ports(1)[0]}",
             "127.0.0.1:11303": f"127.0.0.1:{http_port}",
             "parse-resolv-conf": f"nameserver test 127.0.0.1:{dns_port or free_ports(1)[0]}",
             " port 11304": "",
@@ -168,7 +172,7 @@ class Deployment:
         for node, host in HOSTS.items():
             ports = self.cluster.addresses[node]
             name = f"{host}.{domain}" if domain else self.cluster.address(node, "line")[0]
-            for listener, port in (("line", 11300), ("http", 11303)):
+            for listener, port in (("line", 11300), ("client", 11301), ("http", 11303)):
                 changes[f'"${{NODE_{node}}}:{port}"'] = (
                     f"{name}:{ports[listener]} port {ports['health']}"
                 )
