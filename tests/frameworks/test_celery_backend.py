@@ -271,6 +271,23 @@ def test_state_is_readable_while_it_is_replaced(app, monkeypatch, level, size):
     assert "PENDING" not in seen
 
 
+@pytest.mark.parametrize("size", [1, 600_000])
+def test_state_is_replaced_while_the_cluster_is_older_than_its_node(app, monkeypatch, size):
+    app.backend.mark_as_started(id := str(uuid4()))
+    swaps = []
+
+    def reject_swap(operation):
+        if type(operation) is StoreResultRecord and operation.replaces_id:
+            swaps.append(operation)
+            assert len(swaps) == 1, "the backend repeats a swap that cannot succeed"
+            return r.ResultRecordStored(is_new=False)  # the result of the fallback, a plain add
+        return None
+
+    reject_operations(monkeypatch, reject_swap)
+    app.backend.store_result(id, "x" * size, "PROGRESS")
+    assert (app.AsyncResult(id).state, len(swaps)) == ("PROGRESS", 1)
+
+
 @pytest.mark.parametrize(("level", "writes"), [(11, 0), (11, 1), (12, 0)])
 def test_failure_replaces_a_concurrent_state(app, monkeypatch, level, writes):
     use_level(app, monkeypatch, level)

@@ -203,15 +203,18 @@ class ResultStore:
         was read has no effect, and neither has adding a value. A large value would reach the log
         later than the delete, and readers would find no value, so it overwrites the key instead.
         """
+        can_swap, tried_id = internal.find_level(self._client) >= RECORD_SWAP_LEVEL, 0
         while True:
             old = self._call(job_calls.peek_unique(self._tube, to_unique(key)))
             if old is not None and not old.is_damaged and must_stay(old.body):
                 return False
-            if old is None or internal.find_level(self._client) >= RECORD_SWAP_LEVEL:
-                options["replaces_id"] = old.id if old else 0
+            # If the cluster's level is still below its node's, a swap fails without another write.
+            if old is None or (can_swap and old.id != tried_id):
+                options["replaces_id"] = tried_id = old.id if old else 0
                 if self.add(key, value, ttl, **options):
                     return True
                 continue
+            options["replaces_id"] = 0
             if len(value) <= _MAX_SMALL_BYTES:
                 adding = self.adding(key, value, ttl, **options)
                 may_delete, is_added = self.run(_trying_to_delete([old.id]), adding)
