@@ -32,7 +32,7 @@ from raftd.common.json_values import encode_json
 from raftd.common.reporting import printable
 from raftd.errors import RaftdError
 from raftd.work.options import JobFunction, log
-from raftd.work.runners.awaits import Unawaited, find_missing_await, unawaited
+from raftd.work.runners.awaits import Unawaited, find_missing_await, let_tasks_start, unawaited
 from raftd.work.tracebacks import explain_wrong_retry, remove_own_frames
 
 OutcomeName = Literal[
@@ -144,8 +144,8 @@ class Attempt:
             self.value = _check_value(function(self.job))
 
     @contextmanager
-    def _function_context(self) -> Iterator[None]:
-        """Start the clock, and record the block's exception at once.
+    def _function_context(self) -> Iterator[Unawaited]:
+        """Start the clock, and record the block's exception at once. Yield its unawaited calls.
 
         The limit must not start earlier, because another function can block the event loop.
         contextlib cannot re-raise an exception that is a frozen dataclass.
@@ -158,10 +158,10 @@ class Attempt:
         pending: Unawaited = {}
         previous, outer = current_attempt.set(self.state), unawaited.set(pending)
         try:
-            yield
+            yield pending
         except BaseException as error:  # sys.exit() must fail the job, not stop the worker
             self.error = remove_own_frames(explain_wrong_retry(error))
-        if pending and (mistake := find_missing_await(pending, self.value)) and self.error is None:
+        if pending and (mistake := find_missing_await(pending)) and self.error is None:
             self.error = mistake
         unawaited.reset(outer)
         current_attempt.reset(previous)
@@ -178,7 +178,7 @@ class Attempt:
 
         self.task = asyncio.current_task()
         # The context cannot be restored if the garbage collector closes an abandoned task.
-        with suppress(ValueError), self._function_context():
+        with suppress(ValueError), self._function_context() as pending:
             job.on_lost(stop)
             job.on_cancelled(stop)
             if job.lost or job.cancelled:
@@ -186,6 +186,8 @@ class Attempt:
             with ProcessSpan(job):
                 value = await function(job)
                 self.value = _check_value(value) if isinstance(value, Coroutine) else value
+                if pending:
+                    await let_tasks_start(pending)
         running = self.task = None  # the job's callbacks must not keep a reference cycle
 
     def interrupt(self, message: str | None = None) -> None:

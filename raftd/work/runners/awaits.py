@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import gc
-import sys
+import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from functools import partial
@@ -13,14 +12,14 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 _Coroutine = Coroutine[Any, Any, Any]
 _Method = TypeVar("_Method", bound=Callable[..., _Coroutine])
-#: The references to a coroutine that only its `_Call` has: that field, and `getrefcount`'s own.
-_OWN_REFERENCES = 2
+#: Iterations of the event loop in which a task must start its call. Each wrapper needs one or two.
+_START_ITERATIONS = 10
 
 
 class _Call(NamedTuple):
     coroutine: _Coroutine
     error: str
-    #: Whether the call still has its effect after the worker has finished the job.
+    #: Whether a background task may run the call. The worker must see the outcome of any other.
     can_start_later: bool
 
 
@@ -77,23 +76,26 @@ def watch(
     return pending[call].coroutine
 
 
-def find_missing_await(pending: Unawaited, result: object) -> RuntimeError | None:
-    """Close the lost calls of a function that has returned `result`. Return the first error.
+def _list_unstarted(pending: Unawaited) -> list[_Call]:
+    calls = list(pending.values())
+    return [call for call in calls if getcoroutinestate(call.coroutine) == CORO_CREATED]
 
-    A call that can start later is lost only if nothing refers to it, or if it is in the result.
-    Looking for its task would not do, because it can be nested in a call such as `wait_for`.
+
+async def let_tasks_start(pending: Unawaited) -> None:
+    """Let background tasks start the calls that a function has passed to them.
+
+    Their requests then precede the end of the job, which could complete the job's parent.
     """
-    returned = set(map(id, gc.get_referents(result)))
-    lost = [
-        call
-        for call in list(pending.values())
-        if getcoroutinestate(call.coroutine) == CORO_CREATED
-        and (
-            not call.can_start_later
-            or sys.getrefcount(call.coroutine) <= _OWN_REFERENCES
-            or id(call.coroutine) in returned
-        )
-    ]
-    for call in lost:
+    for _ in range(_START_ITERATIONS):
+        unstarted = _list_unstarted(pending)
+        if not unstarted or not all(call.can_start_later for call in unstarted):
+            return
+        await asyncio.sleep(0)
+
+
+def find_missing_await(pending: Unawaited) -> RuntimeError | None:
+    """Close the calls that have not started, and return the error of the first."""
+    unstarted = _list_unstarted(pending)
+    for call in unstarted:
         call.coroutine.close()
-    return RuntimeError(lost[0].error) if lost else None
+    return RuntimeError(unstarted[0].error) if unstarted else None
