@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -29,8 +30,12 @@ from raftd.work.reserving.burst import Burst
 from raftd.work.startup.lifespans import Lifespans
 from raftd.work.startup.loading import split_tubes
 
+log = logging.getLogger("raftd.work")
+
 #: A delay that overrides the tube's backoff, unlike 0. It elapses before the next call connects.
 _SHORTEST_DELAY_S = 0.001
+#: Seconds for which a run waits for threads. A thread can itself wait for the rest of the test.
+_MAX_THREAD_WAIT_S = 10.0
 #: The runners of `async def` handlers, by process and thread.
 _runners: dict[tuple[int, int], asyncio.Runner] = {}
 #: The calls that the handlers of the current `_Run` have passed to the threads of the event loop.
@@ -95,8 +100,8 @@ def run_jobs(
     false. An unexpected exception fails its job and is then raised, unless `raise_errors` is false.
 
     The `async def` handlers of all calls share an event loop, so they can share a pool of
-    connections. The function returns when the calls that they have passed to the loop's threads,
-    as with `asyncio.to_thread`, have ended. In a running loop, use `run_async_jobs`.
+    connections. The function waits up to 10 seconds for the calls that they have left in the loop's
+    threads, as with `asyncio.to_thread`. In a running loop, use `run_async_jobs`.
     """
     if is_async(handler):
         _reject_running_loop("run_async_jobs")
@@ -182,7 +187,10 @@ def _join_threads() -> Iterator[None]:
 
 
 async def _wait_for_calls(calls: list[Future[Any]]) -> None:
-    await asyncio.gather(*map(asyncio.wrap_future, calls), return_exceptions=True)
+    ended = asyncio.gather(*map(asyncio.wrap_future, calls), return_exceptions=True)
+    await asyncio.wait([ended], timeout=_MAX_THREAD_WAIT_S)
+    if not ended.done():
+        log.warning("calls of handlers are still running in threads after %g s", _MAX_THREAD_WAIT_S)
 
 
 @atexit.register

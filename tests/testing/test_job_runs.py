@@ -185,6 +185,30 @@ def test_put_in_a_background_task_is_not_a_missing_await(node, queue, schedule):
     assert queue.stats("next").ready == 1
 
 
+def test_put_in_a_background_task_starts_before_its_job_is_finished(node, queue):
+    tasks = []
+
+    async def handler(job):
+        tasks.append(asyncio.create_task(asyncio.wait_for(job.put_sibling("next", "a"), 20)))
+
+    parent = queue.open_parent("parents", "p")
+    queue.put("mail", "a", parent=parent)
+    queue.close_parent(parent)
+    assert [run.outcome for run in run_jobs(node.url, "mail", handler)] == ["done"]
+    assert (queue.stats("next").ready, queue.stats("parents").ready) == (1, 0)
+
+
+def test_put_that_is_stored_instead_of_awaited_fails_the_attempt(node, queue):
+    puts = []
+
+    async def handler(job):
+        puts.append(job.put_sibling("next", "a"))
+
+    queue.put("mail", "a")
+    with pytest.raises(RuntimeError, match="without `await`"):
+        run_jobs(node.url, "mail", handler)
+
+
 def test_call_that_is_returned_or_would_finish_the_job_too_late_is_a_missing_await(node, queue):
     tasks = []
 
@@ -219,6 +243,21 @@ def test_run_ends_after_the_threads_of_its_handlers(node, queue, has_failed):
         with pytest.raises(AssertionError) if has_failed else nullcontext():
             run_jobs(node.url, "mail", handler)
         assert ended == loops == [loops[0]] * len(loops)
+
+
+def test_run_ends_although_a_thread_waits_for_the_test(node, queue, monkeypatch, caplog):
+    monkeypatch.setattr("raftd.testing.job_runs._MAX_THREAD_WAIT_S", 0.05)
+    gate = threading.Event()
+
+    async def handler(job):
+        futures.append(asyncio.get_running_loop().run_in_executor(None, gate.wait, 20))
+
+    futures = []
+    queue.put("mail", "a")
+    run_jobs(node.url, "mail", handler)
+    assert not futures[0].done()
+    gate.set()
+    assert "still running in threads" in caplog.text
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
