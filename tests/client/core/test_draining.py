@@ -191,6 +191,18 @@ def test_worker_leaves_a_node_that_is_cut_off(activity):
 
 
 @pytest.mark.extended
+def test_client_that_keeps_calling_connect_leaves_a_node_that_is_cut_off():
+    """A Celery sender does so between its attempts."""
+    world = World()
+    node = cut_off(world)
+    while world.node == node:
+        assert world.now_s < 10
+        world.core.read(w.MembersRequest, world.now_s, 99, world.results.append)
+        until_s = world.now_s + 1
+        world.run(lambda until_s=until_s: world.now_s >= until_s)
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("activity", "outage_s"), [("none", 68), ("read", 15), ("wait", 15), ("puts", 15)]
 )
