@@ -189,7 +189,10 @@ def test_put_in_a_background_task_starts_before_its_job_is_finished(node, queue)
     tasks = []
 
     async def handler(job):
-        tasks.append(asyncio.create_task(asyncio.wait_for(job.put_sibling("next", "a"), 20)))
+        call = job.put_sibling("next", "a")
+        for _ in range(5):
+            call = await_later(call)
+        tasks.append(asyncio.create_task(call))
 
     parent = queue.open_parent("parents", "p")
     queue.put("mail", "a", parent=parent)
