@@ -133,7 +133,6 @@ _PAYLOADS: dict[type, str] = {
     c.Reachability: "reachability",
     c.Settings: "settings",
     c.DiskSpace: "disk-space",
-    c.DiskLimit: "disk-limit",
     c.Features: "features",
     c.Directory: "directory",
     c.Tick: "tick",
