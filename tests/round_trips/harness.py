@@ -156,8 +156,8 @@ class SimAsyncClient(AsyncClient):
         super().__init__(*arguments, **options)
         self._world = world
 
-    def _start_connecting(self):
-        if self._stream is None:
+    def _update_dials(self):
+        if self._stream is None and not self.core.is_closed:
             listener = self._world.listeners.client(self._world.node)
             self.write = self._world.connect(listener, partial(self._data_received, self))
             self.abort, self.fileno = listener.hang_up, lambda: -1
